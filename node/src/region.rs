@@ -82,7 +82,7 @@ impl Presence {
             Some(confirm_revocation::confirm(&own.handle, &own.identity, &request).await)
         });
         registry.spawn(presence.clone().expire_removals());
-        registry.spawn(memory::keep(handle.clone()));
+        registry.spawn(memory::keep(handle.clone(), identity.clone()));
         removal_sync::start(handle, registry);
         if !joiner.seeds.is_empty() {
             registry.spawn(warn_if_isolated(handle.clone(), joiner.seeds.join(", "), timings.stabilization));

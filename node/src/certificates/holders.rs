@@ -30,7 +30,8 @@ pub(crate) fn keys(
         state.view.removed_hosts.iter().filter_map(|(host, of)| Some((host, of.seal.as_ref()?.key()?)));
     let present =
         certificates.iter().filter_map(|(host, of)| Some((host, HostCertificate::read(of).ok()?.key)));
-    let all = admitted.chain(issuers).chain(removed).chain(present);
+    let absent = state.journal.host.absent.iter().map(|(host, absent)| (host, absent.key));
+    let all = admitted.chain(absent).chain(issuers).chain(removed).chain(present);
     all.filter(|(_, key)| !trust.revoked().contains_key(key)).map(|(host, key)| (host.clone(), key)).collect()
 }
 
@@ -49,7 +50,9 @@ pub(crate) fn awaiting_renewal(
     let mut known = keys(state, trust, certificates);
     known.retain(|host, _| !state.journal.host.invitations.is_gone(host));
     // The name of a removed issuer is not free.
-    known.retain(|host, _| state.journal.host.removals.hosts.get(host).is_none());
+    known.retain(|host, _| {
+        state.journal.host.removals.hosts.get(host).is_none() || state.journal.host.absent.contains_key(host)
+    });
     let known = known.into_keys();
     hosts.extend(
         known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),

@@ -1,5 +1,6 @@
 //! The data that the rest of the agent works on. Pure.
 
+mod absent;
 mod entry;
 mod former_addresses;
 mod inventory;
@@ -9,6 +10,7 @@ mod journal;
 mod paths;
 mod removals;
 
+pub use absent::AbsentHost;
 pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
 pub use inventory::{Inventories, Inventory, RuntimeLabels};

@@ -1,5 +1,6 @@
 //! Which links this host keeps. Pure.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -10,6 +11,7 @@ use gossip::stand_in::is_stand_in;
 use gossip::view::Host;
 
 use crate::config::{Config, GOSSIP_PORT, seed};
+use crate::host::model::AbsentHost;
 use crate::host::projection::LocalHost;
 
 /// How many relays a host uses.
@@ -85,6 +87,24 @@ pub fn plan(
             settings.seeds.iter().filter(|seed| !seed.parse().is_ok_and(is_caller)).cloned().collect();
     }
     plan
+}
+
+/// The relays that the view has forgotten. A site that is offline for days needs them, even if its own hosts hear each other.
+pub fn absent_relays(view: &View, absent: &BTreeMap<HostId, AbsentHost>) -> BTreeMap<HostId, Contact> {
+    let relays =
+        absent.iter().filter(|(id, host)| !host.relay_addresses.is_empty() && !view.hosts.contains_key(*id));
+    let mut relays = Vec::from_iter(relays);
+    relays.sort_by_key(|(_, host)| Reverse(host.expires));
+
+    let mut contacts = BTreeMap::new();
+    for (id, host) in relays.into_iter().take(RELAYS_TRIED_MAX) {
+        let seed = host.relay_name.as_ref().and_then(|name| seed(name, GOSSIP_PORT));
+        contacts.insert(
+            id.clone(),
+            Contact { addresses: host.relay_addresses.clone(), seed, tcp_port: host.tcp_port },
+        );
+    }
+    contacts
 }
 
 /// Where a relay is dialled. A remote host may be in its LAN, behind a router that sends nothing back inside.

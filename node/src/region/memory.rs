@@ -1,16 +1,22 @@
 //! Stores what the view will forget about other hosts, and tells gossip.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gossip::id::HostId;
 use gossip::view::RegionMemory;
-use gossip::{Liveness, View};
+use gossip::{Identity, Liveness, View};
 use tokio::time::Instant;
 
 use crate::agent::{Handle, TICK, interval};
 use crate::error::Error;
 use crate::host::HostState;
+use crate::host::model::AbsentHost;
+
+/// How many absent hosts are remembered, and for how long after their certificates have expired, in seconds.
+const ABSENT_MAX: usize = 256;
+const ABSENT_KEPT_S: i64 = 365 * 86_400;
 
 #[derive(Default)]
 struct HostHistory {
@@ -20,7 +26,7 @@ struct HostHistory {
     alive_since: BTreeMap<HostId, Instant>,
 }
 
-pub(super) async fn keep(handle: Handle) -> Result<(), Error> {
+pub(super) async fn keep(handle: Handle, identity: Arc<Identity>) -> Result<(), Error> {
     let mut history = HostHistory::default();
     let mut told = RegionMemory::default();
     handle.state.clone().wait_for(|state| state.not_joined.is_none()).await.map_err(|_| Error::stopping())?;
@@ -28,7 +34,8 @@ pub(super) async fn keep(handle: Handle) -> Result<(), Error> {
     let mut tick = interval(TICK);
     loop {
         tick.tick().await;
-        history = handle.change(move |local| history.updated(local)).await?;
+        let identity = identity.clone();
+        history = handle.change(move |local| history.updated(local, &identity)).await?;
 
         let memory = handle.change(|local| for_gossip(local)).await?;
         if memory != told
@@ -41,11 +48,27 @@ pub(super) async fn keep(handle: Handle) -> Result<(), Error> {
 }
 
 impl HostHistory {
-    fn updated(mut self, local: &mut HostState) -> HostHistory {
+    fn updated(mut self, local: &mut HostState, identity: &Identity) -> HostHistory {
         let view = local.gossiped.clone();
         self.note_removals(local, &view);
         self.undo_removals(local, &view);
+        self.note_absent(local, &view);
+        drop_absent(local, identity);
         HostHistory { view, ..self }
+    }
+
+    /// Adds the hosts that have expired. After a suspension, a host may leave the view without having expired in it.
+    fn note_absent(&self, local: &mut HostState, view: &View) {
+        for change in view.host_changes_since(&self.view) {
+            let silent = match change.new {
+                Some(new) => Some(new).filter(|new| new.liveness == Liveness::Expired),
+                None => change.old.filter(|old| !old.liveness.is_up()),
+            };
+            let Some(host) = silent.and_then(AbsentHost::of) else { continue };
+            if local.journal.host.absent.get(change.host) != Some(&host) {
+                Arc::make_mut(&mut local.journal_mut().host.absent).insert(change.host.clone(), host);
+            }
+        }
     }
 
     /// Adds the hosts that have left, or that an older agent has removed.
@@ -86,11 +109,40 @@ impl HostHistory {
     }
 }
 
+/// Drops the absent hosts that are back, or will not come back.
+fn drop_absent(local: &mut HostState, identity: &Identity) {
+    let absent = local.journal.host.absent.clone();
+    let mut latest_first = Vec::from_iter(absent.iter());
+    latest_first.sort_by_key(|(_, host)| Reverse(host.expires));
+
+    for (position, (id, host)) in latest_first.into_iter().enumerate() {
+        let is_back = local.gossiped.hosts.get(id).is_some_and(|host| host.liveness.is_up());
+        let is_revoked = identity.trust.current().revoked().contains_key(&host.key);
+        let is_removed = local.journal.host.removals.hosts.get(id) >= Some(host.generation);
+        let is_old = local.accepted_time_s().is_some_and(|now| now > host.expires + ABSENT_KEPT_S);
+        if !(is_back || is_revoked || is_removed || is_old || position >= ABSENT_MAX) {
+            continue;
+        }
+
+        let items = &mut local.journal_mut().host;
+        Arc::make_mut(&mut items.absent).remove(id);
+        if !is_back && (is_removed || is_old) {
+            items.paths.called.remove(id);
+            // An issuer's name stays taken until its key is revoked.
+            if !host.issues && items.invitations.owner(id) == Some(&host.key) {
+                items.invitations.free_name(id.clone());
+            }
+        }
+    }
+}
+
 fn for_gossip(local: &HostState) -> RegionMemory {
     let removals = &local.journal.host.removals;
+    let forgotten =
+        local.journal.host.absent.iter().filter(|(id, _)| !local.gossiped.hosts.contains_key(*id));
     RegionMemory {
         removed_hosts: removals.hosts.iter().map(|(host, generation)| (host.node_id(), generation)).collect(),
         removed_networks: removals.networks.iter().map(|(network, _)| *network).collect(),
-        absent_hosts: Vec::new(),
+        absent_hosts: forgotten.map(|(_, host)| host.address).collect(),
     }
 }

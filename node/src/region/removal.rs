@@ -33,14 +33,7 @@ pub(super) fn remove_host(
         return Ok(());
     }
     let Some(known) = view.hosts.get(host) else {
-        // The view forgets a host after a day, but its issuer keeps its name.
-        let is_issuer = HostNames { local, identity }.issuer_key(host).is_some();
-        if local.journal.host.invitations.owners().contains_key(host) && !is_issuer {
-            local.journal_mut().host.invitations.free_name(host.clone());
-            return Ok(());
-        }
-        return Err(Error::not_found(format!("the region has no host {host}"))
-            .hint("`warren hosts` lists the region's hosts"));
+        return remove_forgotten(local, identity, host);
     };
     let conflict = |message: String, hint: &str| Err(Error::conflict(message).hint(hint));
     if view.isolated && !force {
@@ -77,6 +70,27 @@ pub(super) fn remove_host(
     }
     published.insert(host.node_id(), known.generation);
     local.events.add(EventKind::HostRemoved, format!("host {host} removed; members released: {members}"));
+    Ok(())
+}
+
+/// Removes a host that has left the view, as it does after a day of silence.
+fn remove_forgotten(local: &mut HostState, identity: &Identity, host: &HostId) -> Result<(), Error> {
+    let absent = local.journal.host.absent.get(host).cloned();
+    let is_issuer = HostNames { local, identity }.issuer_key(host).is_some()
+        || absent.as_ref().is_some_and(|absent| absent.issues);
+    let frees_name = local.journal.host.invitations.owners().contains_key(host) && !is_issuer;
+    if absent.is_none() && !frees_name {
+        return Err(Error::not_found(format!("the region has no host {host}"))
+            .hint("`warren hosts` lists the region's hosts"));
+    }
+
+    if let Some(absent) = absent {
+        local.journal_mut().announce_removals().hosts.add(host.clone(), absent.generation);
+        local.events.add(EventKind::HostRemoved, format!("absent host {host} removed"));
+    }
+    if frees_name {
+        local.journal_mut().host.invitations.free_name(host.clone());
+    }
     Ok(())
 }
 

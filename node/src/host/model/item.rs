@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use gossip::id::{MemberId, NetworkId};
+use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::NetworkRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Entry, FormerAddresses, Inventories, Invitations, LearnedPaths, Removals};
+use super::{AbsentHost, Entry, FormerAddresses, Inventories, Invitations, LearnedPaths, Removals};
 use crate::host::policy::{Denials, Enforcement, Rulebook};
 
 /// A part of the journal.
@@ -34,6 +34,8 @@ pub struct HostItems {
     pub removed_hosts: BTreeMap<String, u64>,
     /// The whole region's latest removals.
     pub removals: Removals,
+    /// The hosts that have been silent for long. The view forgets them after a day.
+    pub absent: Arc<BTreeMap<HostId, AbsentHost>>,
     /// Whether this host is draining.
     pub draining: bool,
     /// The invitations of this host.
@@ -60,6 +62,7 @@ impl HostItems {
         vec![
             (ItemFile::REMOVED_HOSTS, &mut self.removed_hosts),
             (ItemFile::REMOVALS, &mut self.removals),
+            (ItemFile::ABSENT, &mut self.absent),
             (ItemFile::INVITATIONS, &mut self.invitations),
             (ItemFile::FORMER_ADDRESSES, &mut self.former_addresses),
             (ItemFile::INVENTORIES, &mut self.inventories),
@@ -100,6 +103,8 @@ impl ItemFile {
     pub const REMOVED_HOSTS: Self = Self { name: "removed-hosts.json", is_essential: true };
     /// For [`HostItems::removals`].
     pub const REMOVALS: Self = Self { name: "removals.json", is_essential: false };
+    /// For [`HostItems::absent`].
+    pub const ABSENT: Self = Self { name: "absent-hosts.json", is_essential: false };
     /// For [`HostItems::invitations`].
     pub const INVITATIONS: Self = Self { name: "invitations.json", is_essential: true };
     /// For [`HostItems::rules`].
