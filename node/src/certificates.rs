@@ -2,11 +2,13 @@
 //! replaced while the agent runs.
 
 pub(crate) mod ca_files;
+mod expiry;
 mod findings;
 pub(crate) mod holders;
 mod issuer;
 pub(crate) mod limits;
 mod names;
+mod readmission;
 mod renewal;
 pub mod statements;
 
@@ -25,8 +27,9 @@ use gossip::unix_s;
 
 pub use self::issuer::{Issuer, NewInvitation};
 pub(crate) use self::names::HostNames;
+use self::readmission::WaitingHosts;
 pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};
-use crate::agent::Registry;
+use crate::agent::{Handle, Registry};
 use crate::config::Config;
 use crate::error::Error;
 use crate::finding::{Finding, Impact};
@@ -136,7 +139,7 @@ pub fn problem(validity: &Validity, now: i64) -> Option<Error> {
             span(now - validity.to)
         );
         return Some(Error::failed(message).hint(
-            "run `warren invite` on an issuer, then `warren up` with the token here; or check this machine's clock",
+            "if this machine's clock is right, run `warren hosts readmit HOST` on an issuer; or `warren invite` there, then `warren up` with the token here",
         ));
     }
     if now < validity.from {
@@ -160,12 +163,18 @@ pub struct Certificates {
     /// The configuration that names the files.
     pub config: Arc<Config>,
     renewal_error: Arc<Mutex<Option<String>>>,
+    waiting: WaitingHosts,
 }
 
 impl Certificates {
     /// Wraps the identity that [`load`] returned for `config`.
     pub fn new(identity: Identity, config: Arc<Config>) -> Certificates {
-        Certificates { identity: Arc::new(identity), config, renewal_error: Arc::default() }
+        Certificates {
+            identity: Arc::new(identity),
+            config,
+            renewal_error: Arc::default(),
+            waiting: WaitingHosts::default(),
+        }
     }
 
     /// The authority with which this host issues certificates; see [`authority`].
@@ -275,8 +284,11 @@ impl Certificates {
         Some(if hint.is_some() { finding } else { finding.without_fix_in_message() })
     }
 
-    /// Reports what is wrong with the region's certificates. `counters` are those of the transport.
-    pub(crate) fn report(&self, registry: &Registry, counters: Arc<gossip::Counters>) {
+    /// Reports what is wrong with the region's certificates, and lets readmitted hosts in. `counters` are those of the
+    /// transport.
+    pub(crate) fn watch(&self, handle: &Handle, registry: &mut Registry, counters: Arc<gossip::Counters>) {
+        registry.spawn(readmission::ask_issuers(handle.clone(), self.identity.clone(), counters.clone()));
+
         let certificates = self.clone();
         registry
             .findings
@@ -302,9 +314,14 @@ impl Certificates {
             )
             .hint("run `warren down`, and then `warren up` with a new token"));
         }
-        let Some(problem) = problem(&self.identity.certificate().validity, unix_s()) else { return Ok(()) };
+        self.validity_problem(unix_s()).map_or(Ok(()), Err)
+    }
+
+    /// The [`problem`] of the certificate in use, with the reason why its renewal fails.
+    fn validity_problem(&self, now: i64) -> Option<Error> {
+        let problem = problem(&self.identity.certificate().validity, now)?;
         let renewal = self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let why = renewal.map(|error| format!(" ({error})")).unwrap_or_default();
-        Err(Error { message: problem.message + &why, ..problem })
+        Some(Error { message: problem.message + &why, ..problem })
     }
 }

@@ -197,6 +197,17 @@ fn region_routes() -> ApiRouter<ApiState> {
             ),
         )
         .api_route(
+            "/v1/hosts/{host}/readmit",
+            post_with(
+                hosts::readmit,
+                operation(
+                    "readmitHost",
+                    "Lets a host renew its expired certificate, with the same key and limit. Only an issuer does this.",
+                    &[NotFound, Conflict, Unavailable, Failed],
+                ),
+            ),
+        )
+        .api_route(
             "/v1/invitations",
             post_with(invitations::invite, |documented| {
                 let about = "Creates a token that lets new hosts join the region.";

@@ -1,15 +1,17 @@
 //! What is wrong with certificates, issuers and versions.
 
+use std::collections::BTreeSet;
+
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
-use gossip::trust::certificate::HostCertificate;
 use gossip::view::FIRST_RELEASE;
 use gossip::{Identity, View};
 
-use super::Certificates;
 use super::holders::{awaiting_renewal, host_certificates};
+use super::{Certificates, expiry};
 use crate::agent::AgentState;
 use crate::finding::{Finding, Impact};
+use crate::host::ClockStanding;
 use crate::text::{count, duration};
 
 /// `name_refused` is the reason for which another host has just refused this host's name.
@@ -19,14 +21,27 @@ pub(super) fn all(
     name_refused: Option<String>,
     now: i64,
 ) -> Vec<Finding> {
-    let (view, identity) = (&state.view, &certificates.identity);
+    let view = &state.view;
+    let identity = &certificates.identity;
+    // The finding about the clock is the cause of whatever the dates would show.
+    let trusts_clock = state.clock != ClockStanding::Doubted;
     let mut findings = Vec::from_iter(no_issuer(certificates, state, now));
-    let (expired, outdated) = (expired_hosts(view, now), outdated_hosts(view));
-    let names_all = expired.len() + outdated.len() + 1 == view.remaining_hosts().count();
+
+    let expired =
+        if trusts_clock { expiry::expired_hosts(certificates, state, now) } else { BTreeSet::new() };
+    let outdated = outdated_hosts(view);
+    let names_all = view
+        .remaining_hosts()
+        .all(|(id, _)| *id == identity.host || expired.contains(id) || outdated.contains(&id.as_str()));
     let of_others = |finding: Finding| if names_all { finding.explains_silence() } else { finding };
-    let mut own = state.host.certificate.clone();
-    if let Some(own) = own.take_if(|_| identity.certificate().validity.to < now) {
-        findings.push(own.explains_silence());
+
+    let mut own = state
+        .host
+        .certificate
+        .clone()
+        .filter(|_| trusts_clock || certificates.validity_problem(now).is_none());
+    if let Some(expiry) = expiry::own(certificates, state, now).filter(|_| trusts_clock) {
+        own = Some(expiry);
     } else if let Some(why) = name_refused {
         let what = format!("the region refuses this host: {why}");
         let fix = "Run `warren down`, and join again with another --host";
@@ -34,7 +49,7 @@ pub(super) fn all(
             Finding::problem("host-refused", Impact::Trust, &identity.host, what, fix).explains_silence(),
         );
     } else if !expired.is_empty() {
-        findings.push(of_others(expiry(view, &expired)));
+        findings.push(of_others(expiry::of_others(state, &expired)));
     }
     if !outdated.is_empty() {
         let hosts = outdated.join(", ");
@@ -51,6 +66,9 @@ pub(super) fn all(
         )));
     }
     findings.extend(own);
+    if trusts_clock {
+        findings.extend(expiry::absent_hosts(state, &expired, now));
+    }
     findings.extend(super::limits::findings(state, now));
     findings.extend(authorities(identity, state));
     findings
@@ -58,28 +76,6 @@ pub(super) fn all(
 
 fn outdated_hosts(view: &View) -> Vec<&str> {
     view.remaining_hosts().filter(|(_, host)| host.is_outdated()).map(|(host, _)| host.as_str()).collect()
-}
-
-/// The hosts that do not respond, and whose last certificate has expired.
-fn expired_hosts(view: &View, now: i64) -> Vec<&str> {
-    let silent = view.remaining_hosts().filter(|(_, host)| host.liveness != Liveness::Alive);
-    let expired = silent.filter(|(_, host)| {
-        let certificate = host.certificate().and_then(|of| HostCertificate::read(&of).ok());
-        certificate.is_some_and(|certificate| certificate.validity.to < now)
-    });
-    expired.map(|(host, _)| host.as_str()).collect()
-}
-
-/// The problem to report for [`expired_hosts`].
-fn expiry(view: &View, hosts: &[&str]) -> Finding {
-    let issuer = view.issuers().find(|(_, host)| host.liveness == Liveness::Alive);
-    let issuer = issuer.map_or("an issuer", |(host, _)| host.as_str());
-    let (uses, hosts) = (hosts.len(), hosts.join(", "));
-    let what = format!("the certificates of these hosts have expired, so they cannot connect: {hosts}");
-    let fix = format!(
-        "Run `warren invite --uses {uses}` on {issuer}, and the command that it prints on each of them"
-    );
-    Finding::problem("certificates-expired", Impact::Trust, hosts, what, fix)
 }
 
 /// Reports a region that has lost its last issuer.

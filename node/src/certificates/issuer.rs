@@ -14,6 +14,7 @@ use gossip::{Identity, unix_s};
 
 use super::Certificates;
 use super::names::HostNames;
+use super::readmission::readmit;
 use super::renewal::{CertificateRequest, renew_certificate};
 use crate::agent::{Handle, Registry, TICK, interval};
 use crate::error::Error;
@@ -93,6 +94,29 @@ impl Issuer {
         Ok(NewInvitation { token, expires })
     }
 
+    /// Lets a host renew its expired certificate, with the same key and limit. Returns until when, in seconds since 1970.
+    ///
+    /// # Errors
+    /// This host is no issuer, or the other one is not in the region.
+    pub async fn readmit(&self, host: HostId) -> Result<i64, Error> {
+        let identity = match &self.certificates {
+            Some(certificates) if certificates.authority()?.is_some() => certificates.identity.clone(),
+            _ => {
+                let issuer = self
+                    .handle
+                    .snapshot()
+                    .issuer()
+                    .map_or("the host with ca.key".to_owned(), HostId::to_string);
+                return Err(Error::conflict("this host cannot issue certificates")
+                    .hint(format!("run the command on {issuer}")));
+            }
+        };
+
+        let until = self.handle.change(move |local| readmit(local, &identity, &host)).await??;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await?;
+        Ok(until)
+    }
+
     /// Issues a certificate, with this host as the issuer.
     async fn issue(&self, request: CertificateRequest) -> Result<IssuedCertificate, JoinRefused> {
         let here = self.handle.host.clone();
@@ -118,21 +142,21 @@ impl Issuer {
             }
             CertificateRequest::Renew(chain) => {
                 let (certificate, issuers) = chain.split_first().ok_or(JoinRefused::Altered)?;
-                // A certificate that is not valid yet has to be replaced.
-                let start =
-                    HostCertificate::read(certificate).map_err(|_| JoinRefused::Altered)?.validity.from;
-                let host =
-                    trust.verify(certificate, issuers, unix_s().max(start)).map_err(|error| match error {
-                        Untrusted::Revoked(revocation) => JoinRefused::Revoked { host: revocation.host },
-                        _ => JoinRefused::Altered,
-                    })?;
-                let (name, key, limit) = (host.host.clone(), host.key, host.limit.clone());
-                self.handle
-                    .change(move |local| {
-                        HostNames { local, identity: &identity }.claim_name(name, key, limit)
-                    })
-                    .await
-                    .map_err(failed)??;
+                let host = trust.verify_when_issued(certificate, issuers).map_err(|error| match error {
+                    Untrusted::Revoked(revocation) => JoinRefused::Revoked { host: revocation.host },
+                    _ => JoinRefused::Altered,
+                })?;
+                let present = host.clone();
+                let waiting = certificates.waiting.clone();
+                let checked = self.handle.change(move |local| match unix_s() > present.validity.to {
+                    true => waiting.check(local, &identity, &present),
+                    false => HostNames { local, identity: &identity }.claim_name(
+                        present.host,
+                        present.key,
+                        present.limit,
+                    ),
+                });
+                checked.await.map_err(failed)??;
                 (host.host, host.key, host.limit)
             }
         };

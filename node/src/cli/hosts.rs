@@ -2,6 +2,7 @@
 
 mod add;
 mod firewalls;
+mod readmit;
 
 use std::process::ExitCode;
 
@@ -29,6 +30,8 @@ enum HostsCommand {
     Ls,
     /// Add a machine to the region over SSH, or upgrade it
     Add(Box<add::AddArgs>),
+    /// Let hosts with expired certificates back into the region
+    Readmit(readmit::ReadmitArgs),
     /// Describe this machine to `warren hosts add`
     #[command(hide = true)]
     InspectMachine,
@@ -57,6 +60,7 @@ pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, 
     match &args.command {
         None | Some(HostsCommand::Ls) => table(&client.get::<Vec<HostRow>>("/v1/hosts")?, out),
         Some(HostsCommand::Add(args)) => add::run(client, args, out)?,
+        Some(HostsCommand::Readmit(args)) => return readmit::run(client, args, out),
         Some(HostsCommand::InspectMachine) => out.line(&serde_json::json!(Inspection::here()?).to_string()),
         Some(HostsCommand::Rm { hosts, force }) => {
             let query = if *force { "?force=true" } else { "" };

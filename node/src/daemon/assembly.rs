@@ -135,7 +135,7 @@ where
     let failures = traffic::FailureWatch::start(&handle, &mut registry);
     if let Some(certificates) = &certificates {
         clocks::start(&handle, &mut registry, transport.counters());
-        certificates.report(&registry, transport.counters());
+        certificates.watch(&handle, &mut registry, transport.counters());
     }
     registry.spawn(watch_host(kernel.clone(), clock, certificates.clone(), handle.clone()));
     let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);

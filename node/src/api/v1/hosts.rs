@@ -86,6 +86,24 @@ pub(crate) struct HostPath {
     host: HostId,
 }
 
+/// The permission for a host to renew its expired certificate.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Readmission {
+    /// The host.
+    #[schemars(with = "schema::HostId")]
+    pub host: HostId,
+    /// Until when the host can come back, in seconds since 1970.
+    pub until: i64,
+}
+
+pub(crate) async fn readmit(
+    State(api): State<ApiState>,
+    Path(HostPath { host }): Path<HostPath>,
+) -> Result<Json<Readmission>, Error> {
+    let until = api.agent.issuer.readmit(host.clone()).await?;
+    Ok(Json(Readmission { host, until }))
+}
+
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct RemoveHostQuery {
     /// Remove the host although no other host responds, because the responding host is the last one.

@@ -17,6 +17,8 @@ use super::removals::REMOVALS_MAX;
 pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// How long an invitation is remembered after it expires, so that the refusal can say that the token has expired.
 const KEPT_S: i64 = 7 * 86_400;
+/// How long a readmitted host has to come back.
+const READMISSION_S: i64 = 7 * 86_400;
 
 /// Invitations by their public key, and the owners of host names.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -33,6 +35,9 @@ pub struct Invitations {
     /// Keys that were replaced for a new limit and are not revoked yet, each with its host and the time of that.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub replaced: BTreeMap<VerifyingKey, (HostId, i64)>,
+    /// The keys whose expired certificates this host renews, each with the time of its readmission.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    readmitted: BTreeMap<VerifyingKey, i64>,
     /// The expiry of this host's certificate when the region last had an issuer. It tells a region that has lost its
     /// issuers from one whose operator issues certificates by hand.
     #[serde(default)]
@@ -72,6 +77,11 @@ impl OpenInvitation {
     }
 }
 
+/// Whether a readmission of this time applies now.
+fn is_in_force(since: i64, now: i64) -> bool {
+    (since - CLOCK_SLACK_S..since + READMISSION_S).contains(&now)
+}
+
 impl Invitations {
     /// Adds an invitation.
     pub fn add(&mut self, key: VerifyingKey, invitation: OpenInvitation) {
@@ -81,16 +91,29 @@ impl Invitations {
     /// Whether [`forget_obsolete`](Self::forget_obsolete) would change anything.
     pub fn has_obsolete(&self, now: i64) -> bool {
         self.open.values().any(|invitation| invitation.is_obsolete(now))
+            || self.readmitted.values().any(|since| !is_in_force(*since, now))
     }
 
-    /// Forgets old invitations, and those of a wrong clock.
+    /// Forgets old invitations and readmissions, and those of a wrong clock.
     pub fn forget_obsolete(&mut self, now: i64) {
         self.open.retain(|_, invitation| !invitation.is_obsolete(now));
+        self.readmitted.retain(|_, since| is_in_force(*since, now));
     }
 
     /// Whether a host could join now.
     pub fn is_inviting(&self, now: i64) -> bool {
         self.open.values().any(|open| open.is_open(now) && open.used_by.len() < open.uses)
+    }
+
+    /// Lets a key renew its expired certificate. Returns until when.
+    pub fn readmit(&mut self, key: VerifyingKey, now: i64) -> i64 {
+        self.readmitted.insert(key, now);
+        now + READMISSION_S
+    }
+
+    /// Whether a key may renew its expired certificate.
+    pub fn is_readmitted(&self, key: &VerifyingKey, now: i64) -> bool {
+        self.readmitted.get(key).is_some_and(|since| is_in_force(*since, now))
     }
 
     /// Records that a name belongs to a key, which has this limit.

@@ -1,0 +1,77 @@
+//! `warren hosts readmit`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use gossip::id::HostId;
+use serde::Serialize;
+
+use crate::api::{HostRow, Readmission, RegionDetail};
+use crate::cli::output::{self, Output};
+use crate::client::Client;
+use crate::client::http::segment;
+use crate::error::{Error, ErrorKind};
+use crate::setup::pause;
+use crate::setup::progress::Progress;
+use crate::text::count;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    long_about = "Let hosts whose certificates have expired back into the region. Run it on an issuer; it needs no login \
+                  on those hosts. Each keeps its key and its limit. Revoked and removed hosts stay out.\n\nExits with 7 if \
+                  a host is not back after the wait. It may still come back within 7 days."
+)]
+pub struct ReadmitArgs {
+    /// The hosts, as `warren status` names them
+    #[arg(value_name = "HOST", required = true)]
+    hosts: Vec<HostId>,
+    /// How long to wait for the hosts
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    wait: u64,
+}
+
+#[derive(Serialize)]
+struct Readmitted {
+    #[serde(flatten)]
+    readmission: Readmission,
+    /// Whether the host is alive, with a valid certificate.
+    back: bool,
+}
+
+pub fn run(client: &Client, args: &ReadmitArgs, out: &Output) -> Result<ExitCode, Error> {
+    let mut hosts = Vec::new();
+    for host in &args.hosts {
+        let readmission = client.post(&format!("/v1/hosts/{}/readmit", segment(host.as_str())), &())?;
+        hosts.push(Readmitted { readmission, back: false });
+    }
+
+    let mut progress = Progress::new(output::note);
+    let mut missing = check(client, &mut hosts)?;
+    while missing > 0 && progress.elapsed() < Duration::from_secs(args.wait) {
+        progress.waits_for(&format!("waiting for {} to connect", count(missing, "host")));
+        pause(Duration::from_millis(500));
+        missing = check(client, &mut hosts)?;
+    }
+
+    out.rows(&hosts, &["HOST", "STATE"], |host| {
+        let state = if host.back {
+            "back, with a valid certificate"
+        } else {
+            "not connected yet; may return within 7 days"
+        };
+        vec![host.readmission.host.to_string(), state.to_owned()]
+    });
+    Ok(if missing == 0 { ExitCode::SUCCESS } else { ErrorKind::Unavailable.exit_code().into() })
+}
+
+/// Notes which hosts are back, and counts the others.
+fn check(client: &Client, hosts: &mut [Readmitted]) -> Result<usize, Error> {
+    let rows: Vec<HostRow> = client.get("/v1/hosts")?;
+    let region: RegionDetail = client.get("/v1/region")?;
+    for host in &mut *hosts {
+        let name = &host.readmission.host;
+        host.back = rows.iter().any(|row| row.host == *name && row.liveness == "alive")
+            && region.certificates.iter().any(|row| row.host == *name && row.expires > gossip::unix_s());
+    }
+    Ok(hosts.iter().filter(|host| !host.back).count())
+}
