@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
+use gossip::trust::Trust;
 use gossip::view::FIRST_RELEASE;
 use gossip::{Identity, View};
 
@@ -90,40 +91,76 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
     if !is_lost {
         return None;
     }
+
+    // A host that hears nobody knows nothing about the issuers.
+    let state_dir = certificates.config.state_dir.display();
+    let absent = state.journal.host.absent.iter().find(|(_, host)| host.issues).map(|(id, _)| id);
+    let silent = state.issuer().or(absent);
+    if state.view.hosts_up().count() == 1 && (silent.is_some() || state.view.remaining_hosts().count() > 1) {
+        let what = format!("the issuer {} has not been heard for long, nor has any other host", silent?);
+        let fix = "check this host's network, and start that issuer if it is off";
+        return Some(Finding::warning("issuer-dead", silent?, what, fix).follows_from_silence());
+    }
+
     let what = format!(
         "no host can issue certificates: no host can join, and the region stops working when its certificates \
          expire (this host's in {})",
         duration((expires - now).max(0).unsigned_abs())
     );
-    let fix = format!(
-        "Copy the backup of ca.key to {} on any host. Without one, start a new region: run `warren down --yes` \
-         on every host, `warren up` on one and the printed command on the next, and connect the containers again",
-        certificates.config.state_dir.display()
-    );
+    let fix = match silent {
+        Some(issuer) => format!(
+            "Start {issuer}, or check the way to it. If it is gone for good, copy the backup of ca.key to {state_dir} on a \
+             host without a limit, and run `warren hosts add --replace {issuer} USER@HOST` there"
+        ),
+        None => format!(
+            "Copy the backup of ca.key to {state_dir} on a host without a limit. If there is no backup, read \"The last \
+             issuer is lost\" in the manual"
+        ),
+    };
     Some(Finding::problem("issuer-missing", Impact::Trust, &state.here.region, what, fix))
 }
 
 /// Changes of the region's authorities that an operator has to complete, and a lack of issuers.
 fn authorities(identity: &Identity, state: &AgentState) -> Vec<Finding> {
     let trust = identity.trust.current();
+    let ca_host = ca_host(state, &trust);
     let waiting =
         || count(awaiting_renewal(state, &trust, &host_certificates(identity, state)).len(), "host");
     if trust.authorities().is_rotating() {
         let what = format!("a CA rotation is in progress, with {} still to renew", waiting());
-        let fix = "complete it with `warren region rotate`";
-        return vec![Finding::warning("ca-rotating", &identity.region, what, fix).with_semicolon()];
+        let command = "warren region rotate";
+        let finding =
+            Finding::warning("ca-rotating", &identity.region, what, format!("complete it with `{command}`"));
+        return vec![on_ca_host(finding, ca_host, command)];
     }
     let retiring = trust.issuers().iter().filter(|issuer| trust.authorities().retiring.contains(&issuer.key));
     let removals = retiring.filter_map(|issuer| issuer.host.as_ref()).map(|host| {
         let what = format!("the removal of issuer {host} is in progress, with {} still to renew", waiting());
-        let fix = format!("complete it with `warren region issuer rm {host}`");
-        Finding::warning("issuer-retiring", host, what, fix).with_semicolon()
+        let command = format!("warren region issuer rm {host}");
+        let finding =
+            Finding::warning("issuer-retiring", host, what, format!("complete it with `{command}`"));
+        on_ca_host(finding, ca_host, &command)
     });
-    removals.chain(few_issuers(&state.view, &identity.host)).collect()
+    removals.chain(few_issuers(&state.view, &identity.host, ca_host)).collect()
+}
+
+/// A host with the CA's key: it issues certificates without being listed as an issuer.
+fn ca_host<'s>(state: &'s AgentState, trust: &Trust) -> Option<&'s HostId> {
+    let mut issuers = state.view.issuers().map(|(host, _)| host);
+    issuers.find(|host| trust.issuers().iter().all(|listed| listed.host.as_ref() != Some(host)))
+}
+
+/// Completes a finding whose fix ends with a command that needs the CA's key.
+fn on_ca_host(mut finding: Finding, ca_host: Option<&HostId>, command: &str) -> Finding {
+    finding.fix += &format!(" on {}", ca_host.map_or("the host with ca.key", HostId::as_str));
+    match ca_host {
+        Some(host) => finding.with_semicolon().repaired_by(host, command),
+        None => finding.with_semicolon(),
+    }
 }
 
 /// Warns if one failure would leave the region without an issuer.
-fn few_issuers(view: &View, here: &HostId) -> Option<Finding> {
+fn few_issuers(view: &View, here: &HostId, ca_host: Option<&HostId>) -> Option<Finding> {
     let [(only, issuer)] = view.issuers().collect::<Vec<_>>()[..] else { return None };
     let others = view
         .remaining_hosts()
@@ -135,9 +172,13 @@ fn few_issuers(view: &View, here: &HostId) -> Option<Finding> {
     // To an isolated host, all others look dead.
     if issuer.liveness == Liveness::Dead && !view.isolated {
         let fix = "start it, or copy the backup of ca.key to another host's state directory";
-        return Some(Finding::warning("issuer-dead", only, what + ", and it is dead", fix));
+        return Some(
+            Finding::warning("issuer-dead", only, what + ", and it is dead", fix).follows_from_silence(),
+        );
     }
-    let fix =
-        format!("add a second issuer by running `warren region issuer add {second}` on the host with ca.key");
-    Some(Finding::warning("issuer-single", only, what, fix).with_semicolon())
+
+    let command = format!("warren region issuer add {second}");
+    let finding =
+        Finding::warning("issuer-single", only, what, format!("add a second issuer by running `{command}`"));
+    Some(on_ca_host(finding, ca_host, &command).only_if(format!("you trust {second} to admit other hosts")))
 }

@@ -75,8 +75,15 @@ pub(super) fn findings(state: &AgentState, now: i64) -> Vec<Finding> {
     let mut findings = Vec::from_iter(exceeding.map(|(host, _)| {
         let what =
             format!("the limited host {host} publishes records that it may not, which this agent ignores");
-        let fix = format!("Its agent may have been changed: expel it with `warren region revoke {host}`");
-        Finding::problem("limit-exceeded", Impact::Security, host, what, fix)
+        let command = format!("warren region revoke {host}");
+        let fix = format!("Its agent may have been changed: expel it with `{command}`");
+        let finding = Finding::problem("limit-exceeded", Impact::Security, host, what, fix);
+        match state.issuer() {
+            Some(issuer) => {
+                finding.repaired_by(issuer, command).only_if(format!("you no longer trust {host}"))
+            }
+            None => finding,
+        }
     }));
     findings.extend(limited().next().and_then(|_| older_hosts(&state.gossiped)).map(|hosts| {
         let what = format!("these hosts run warren before 0.5.0, so they and the limited hosts cannot reach each other: {hosts}");
