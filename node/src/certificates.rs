@@ -25,7 +25,7 @@ use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
 
-pub use self::issuer::{Issuer, NewInvitation};
+pub use self::issuer::{InvitationTerms, Issuer, NewInvitation};
 pub(crate) use self::names::HostNames;
 use self::readmission::WaitingHosts;
 pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};

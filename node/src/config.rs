@@ -90,6 +90,8 @@ pub struct Config {
     pub rotate_keys: Option<Duration>,
     /// Attach containers without nftables rules, on kernels without nf_tables.
     pub unguarded: bool,
+    /// Whether other hosts remove this one when it has been dead for some minutes.
+    pub ephemeral: bool,
     /// Values derived from the other settings; the file cannot set them.
     pub thresholds: Thresholds,
     /// The file that was loaded, and its settings at that time.
@@ -309,6 +311,7 @@ impl Config {
             threads: 1,
             rotate_keys: None,
             unguarded: false,
+            ephemeral: false,
             thresholds: Thresholds::default(),
             loaded: None,
         }

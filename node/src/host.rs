@@ -86,6 +86,7 @@ pub(crate) struct Settings {
     /// The tunnel endpoint that other hosts send to.
     pub(crate) vtep: SocketAddr,
     pub(crate) relay: Relay,
+    pub(crate) is_ephemeral: bool,
 }
 
 /// Whether this host is in its region.

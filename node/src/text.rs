@@ -37,7 +37,10 @@ const MESSAGE_CHARS_MAX: usize = 2000;
 pub fn without_secrets(message: &str) -> String {
     let is_token = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let length = |rest: &str| rest.find(|c| !is_token(c)).unwrap_or(rest.len());
-    let text = without(&without(message, "wr1.", "TOKEN", length), "wr2.", "TOKEN", length);
+    let mut text = message.to_owned();
+    for prefix in ["wr1.", "wr2.", "wr3."] {
+        text = without(&text, prefix, "TOKEN", length);
+    }
     without(&text, "-----BEGIN PRIVATE KEY-----", "PRIVATE-KEY", |rest| {
         let end = "-----END PRIVATE KEY-----";
         rest.find(end).map_or(rest.len(), |at| at + end.len())
@@ -205,6 +208,7 @@ mod tests {
         let key = "-----BEGIN PRIVATE KEY----- MC4CAQAwBQYDK2VwBCIEI -----END PRIVATE KEY-----";
         for (message, expected) in [
             ("run `sudo warren up wr1.k7QfZk7QfZ-k7QfZ_k7QfZ`", "run `sudo warren up TOKEN`"),
+            ("up wr3.k7QfZk7QfZ-k7QfZ_k7QfZ", "up TOKEN"),
             ("up wr2.k7QfZk7QfZ-k7QfZ_k7QfZ", "up TOKEN"),
             ("copy it from `wr1.` on", "copy it from `wr1.` on"),
             (&format!("cannot read {key}: no such file"), "cannot read PRIVATE-KEY: no such file"),

@@ -66,7 +66,7 @@ impl Outcome {
             .ok()
             .stdout
             .split_whitespace()
-            .find(|word| word.starts_with("wr1.") || word.starts_with("wr2."));
+            .find(|word| ["wr1.", "wr2.", "wr3."].iter().any(|prefix| word.starts_with(prefix)));
         token.unwrap_or_else(|| panic!("no token in {}", self.stdout)).to_owned()
     }
 }

@@ -34,6 +34,7 @@ impl HostRecord {
             version: self.version,
             restart_window_s: self.restart_window_s,
             draining: self.draining,
+            ephemeral: self.ephemeral,
             links: self.links,
             // A host leaves by removing itself.
             removed_hosts: self.removed_hosts.into_iter().filter(|(host, _)| *host == own).collect(),

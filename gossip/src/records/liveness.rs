@@ -210,6 +210,11 @@ impl LivenessTracker {
             && self.timeout.is_some_and(|timeout| now >= self.heartbeat_at + timeout / 2)
     }
 
+    /// Whether the host has been dead for long enough to be removed if it is ephemeral: by default, for 5 min.
+    pub(crate) fn is_abandoned(&self, now: Instant, timings: &Timings) -> bool {
+        self.silent_since().is_some_and(|since| now >= since + timings.expiry / 3)
+    }
+
     /// Whether the host expired so long ago that it is forgotten.
     pub(crate) fn is_forgotten(&self, now: Instant, timings: &Timings) -> bool {
         self.silent_since().is_some_and(|since| now >= since + timings.expiry + timings.retention)

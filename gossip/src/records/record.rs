@@ -121,6 +121,9 @@ pub struct HostRecord {
     /// Whether the host is drained: it accepts no new members, and DNS omits its current ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
+    /// Whether agents remove the host by themselves when it has been dead for some minutes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ephemeral: bool,
     /// Whether the host can issue certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub issues: bool,
@@ -220,6 +223,7 @@ impl HostRecord {
             version: None,
             restart_window_s: None,
             draining: false,
+            ephemeral: false,
             issues: false,
             links: None,
             relay_name: None,

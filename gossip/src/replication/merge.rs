@@ -93,6 +93,8 @@ pub(crate) struct TrackedHost {
     pending: BTreeMap<u64, u64>,
     /// False for a limited host that has withheld its `host` record: it must not keep the view incomplete.
     is_awaited: bool,
+    /// True for an ephemeral host that has been dead for some minutes. It counts as removed until it is back.
+    is_abandoned: bool,
 }
 
 /// A host's current generation, with its records.
@@ -122,7 +124,7 @@ impl KnownRecords<'_> {
 impl TrackedHost {
     fn new(tracker: LivenessTracker) -> Self {
         let (sample, pending) = Default::default();
-        Self { tracker, sample, accepted: None, pending, is_awaited: true }
+        Self { tracker, sample, accepted: None, pending, is_awaited: true, is_abandoned: false }
     }
 
     pub(crate) fn accepted(&self) -> Option<&Accepted> {
@@ -147,6 +149,10 @@ impl TrackedHost {
     fn is_stale(&self) -> bool {
         let written = self.accepted.as_ref().is_some_and(|accepted| accepted.source == RecordSource::Disk);
         written && self.tracker.liveness() != Liveness::Expired
+    }
+
+    fn is_ephemeral(&self) -> bool {
+        self.accepted().is_some_and(|accepted| accepted.records.host.ephemeral)
     }
 
     fn is_removed(&self, view: &View) -> bool {
@@ -474,7 +480,19 @@ impl ViewBuilder {
                 tracing::debug!(host = %node_id, from = before.as_str(), to = liveness.as_str(), "liveness changed");
                 self.changed.insert(node_id.clone());
             }
-            if hears_others && track.tracker.is_forgotten(now, &self.timings) {
+
+            let is_abandoned = track.is_ephemeral() && track.tracker.is_abandoned(now, &self.timings);
+            if is_abandoned != track.is_abandoned {
+                tracing::debug!(host = %node_id, is_abandoned, "the removal of an ephemeral host changed");
+                track.is_abandoned = is_abandoned;
+                self.changed.insert(node_id.clone());
+            }
+
+            let is_forgotten = match is_abandoned {
+                true => before == Liveness::Expired,
+                false => hears_others && track.tracker.is_forgotten(now, &self.timings),
+            };
+            if is_forgotten {
                 forgotten.push(node_id.clone());
             }
         }
@@ -508,7 +526,8 @@ impl ViewBuilder {
 
     /// Whether all other hosts have left or were removed, so that no seed is expected to answer.
     fn is_last_host(&self) -> bool {
-        self.others().next().is_some() && self.others().all(|track| track.is_removed(&self.view))
+        self.others().any(|track| !track.is_ephemeral())
+            && self.others().all(|track| track.is_removed(&self.view))
     }
 }
 
@@ -531,12 +550,15 @@ fn reachable_hosts(own: &HostId, hosts: &OrdMap<HostId, Host>) -> Vec<SocketAddr
         .collect()
 }
 
-/// Whether this host expects at least two other hosts and reaches none. Hosts that left gracefully or were removed are
-/// not expected, so a region may shrink to one host.
+/// Whether this host expects at least two other hosts and reaches none. Hosts that are ephemeral, left gracefully or were
+/// removed are not expected, so a region may shrink to one host.
 fn is_isolated(own: &HostId, view: &View) -> bool {
     let others = view.hosts.iter().filter(|(id, _)| *id != own && !view.removed_hosts.contains_key(id));
     let mut others = others.map(|(_, host)| host);
-    let expected = others.clone().filter(|host| host.records.host.restart_window_s.is_none()).count();
+    let expected = others
+        .clone()
+        .filter(|host| host.records.host.restart_window_s.is_none() && !host.records.host.ephemeral)
+        .count();
     expected >= 2 && !others.any(|host| matches!(host.liveness, Liveness::Alive | Liveness::Suspect))
 }
 

@@ -164,7 +164,7 @@ fn few_issuers(view: &View, here: &HostId, ca_host: Option<&HostId>) -> Option<F
     let [(only, issuer)] = view.issuers().collect::<Vec<_>>()[..] else { return None };
     let others = view
         .remaining_hosts()
-        .filter(|(_, of)| !of.is_limited())
+        .filter(|(_, of)| !of.is_limited() && !of.records.host.ephemeral)
         .map(|(host, _)| host)
         .filter(|host| *host != only);
     let second = others.max_by_key(|host| (*host == here, view.hosts[*host].liveness == Liveness::Alive))?;

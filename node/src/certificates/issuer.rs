@@ -27,6 +27,19 @@ const SEEDS_MAX: usize = 5;
 /// Maximum number of hosts in a token.
 const TOKEN_HOSTS_MAX: usize = 3;
 
+/// Whom an invitation admits.
+#[derive(Debug, Clone, Default)]
+pub struct InvitationTerms {
+    /// How long it is valid.
+    pub lifetime: Duration,
+    /// How many hosts may join.
+    pub uses: usize,
+    /// The limit that it sets. Without one, a host keeps what it has.
+    pub limit: Option<Limit>,
+    /// Whether the new hosts are ephemeral.
+    pub ephemeral: bool,
+}
+
 /// A new invitation.
 #[derive(Debug, Clone)]
 pub struct NewInvitation {
@@ -65,9 +78,7 @@ impl Issuer {
     /// This host cannot issue certificates, or the invitation cannot be written to disk.
     pub async fn invite(
         &self,
-        lifetime: Duration,
-        uses: usize,
-        limit: Option<Limit>,
+        terms: InvitationTerms,
         alternatives: Vec<SocketAddr>,
     ) -> Result<NewInvitation, Error> {
         let ca = match &self.certificates {
@@ -86,9 +97,11 @@ impl Issuer {
             };
             return Err(Error::conflict("this host cannot issue certificates").hint(hint));
         };
+
+        let InvitationTerms { lifetime, uses, limit, ephemeral } = terms;
         let expires = unix_s() + lifetime.as_secs().cast_signed();
         let invitation =
-            OpenInvitation { expires, created: Some(unix_s()), uses, used_by: Vec::new(), limit };
+            OpenInvitation { expires, created: Some(unix_s()), uses, used_by: Vec::new(), limit, ephemeral };
         let token = self.handle.change(move |local| invite(local, &ca, invitation, alternatives)).await?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await?;
         Ok(NewInvitation { token, expires })
@@ -223,6 +236,7 @@ fn invite(
     let hints = RelayHints { name: relays.iter().find_map(|relay| relay.seed.clone()), tcp_port };
     let token = Token::new(ca, local.here.host.clone(), addresses)
         .with_limit(invitation.limit.as_ref())
+        .with_ephemeral(invitation.ephemeral)
         .with_relay(hints);
     let key = token.key().verifying_key();
     local.journal_mut().host.invitations.add(key, invitation);
@@ -269,7 +283,8 @@ fn now_s(local: &HostState) -> i64 {
 
 /// The seeds for a new host that is not remote: this host and some others.
 fn seeds(local: &HostState) -> Vec<SocketAddr> {
-    let others = local.live_hosts().map(|(_, host)| host.address);
+    let others =
+        local.live_hosts().filter(|(_, host)| !host.records.host.ephemeral).map(|(_, host)| host.address);
     [local.settings.advertise]
         .into_iter()
         .chain(others)

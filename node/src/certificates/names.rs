@@ -32,7 +32,14 @@ impl HostNames<'_> {
         if self.owner(&host).is_some_and(|owner| owner != key) {
             return Err(JoinRefused::NameTaken { host, issuer: self.local.here.host.clone() });
         }
-        self.local.journal_mut().host.invitations.set_owner(host, key, limit);
+
+        let is_ephemeral =
+            self.local.gossiped.hosts.get(&host).is_some_and(|host| host.records.host.ephemeral);
+        let invitations = &mut self.local.journal_mut().host.invitations;
+        invitations.set_owner(host.clone(), key, limit);
+        if is_ephemeral {
+            invitations.note_ephemeral(host);
+        }
         Ok(())
     }
 

@@ -74,6 +74,17 @@ pub fn run(client: &Client, args: &HostsArgs, out: &Output) -> Result<ExitCode, 
     Ok(ExitCode::SUCCESS)
 }
 
+fn liveness(host: &HostRow) -> String {
+    let mut words = host.liveness.clone();
+    if host.draining {
+        words += ",draining";
+    }
+    if host.ephemeral {
+        words += ",ephemeral";
+    }
+    words
+}
+
 fn table(hosts: &[HostRow], out: &Output) {
     // The column comes last, and only with a limited host, so that the others keep their places.
     let has_limits = hosts.iter().any(|host| host.limit.is_some());
@@ -86,7 +97,7 @@ fn table(hosts: &[HostRow], out: &Output) {
         let relay = Vec::from_iter(relay.chain(h.tcp_port.map(|port| format!("{port}/tcp"))));
         let cells = [
             h.host.to_string(),
-            if h.draining { format!("{},draining", h.liveness) } else { h.liveness.clone() },
+            liveness(h),
             if is_stand_in(h.address) { "remote".to_owned() } else { h.address.to_string() },
             h.vtep.to_string(),
             h.mtu.to_string(),

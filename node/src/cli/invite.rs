@@ -21,6 +21,9 @@ pub struct InviteArgs {
     /// Public address or name of a new host that cannot dial this one; this host calls it instead
     #[arg(long, value_name = "ADDRESS")]
     to: Option<String>,
+    /// For CI jobs and autoscaled machines: each gets a unique name, and is removed when it has been dead for 5 minutes
+    #[arg(long, conflicts_with = "to")]
+    ephemeral: bool,
     #[command(flatten)]
     limit: LimitArgs,
 }
@@ -49,6 +52,7 @@ pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode,
         ttl_s: args.ttl,
         uses: args.uses,
         to: args.to.clone(),
+        ephemeral: args.ephemeral,
         ..args.limit.invitation()
     };
     let invitation: Invitation = client.post("/v1/invitations", &request)?;

@@ -5,6 +5,8 @@ mod report;
 use std::path::Path;
 use std::process::ExitCode;
 
+use gossip::invitation::Token;
+
 use super::output::{self, Output};
 use crate::config::{Config, DEFAULT_PATH};
 use crate::daemon::log::LogArgs;
@@ -57,7 +59,12 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let token = args.choices.token.as_deref().map(join::read_token).transpose()?;
     let mut progress = Progress::new(output::note);
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
-    let mut config = choose(&args.choices, &mut settings)?;
+    let mut config = choose(&args.choices, token.as_ref(), &mut settings)?;
+    if !config.ephemeral && token.as_ref().is_some_and(Token::is_ephemeral) {
+        output::note(
+            "this machine is a host already, so it does not become ephemeral; for that, run `warren down` first",
+        );
+    }
     args.choices.check_limit(token.as_ref(), &config)?;
     orchestrators::choose(&args.kubernetes, &mut settings)?;
     let files = InstalledFiles::new(&config.state_dir);

@@ -82,6 +82,10 @@ pub(super) struct ConfigFile {
     /// container's other networks can reach its private address, and the name server occupies port 53 in the container.
     #[serde(default)]
     unguarded: bool,
+    /// Let the other hosts remove this one when it has been dead for 5 minutes. `warren up` sets it for a token from
+    /// `warren invite --ephemeral`.
+    #[serde(default)]
+    ephemeral: bool,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -366,6 +370,7 @@ impl ConfigFile {
             threads,
             rotate_keys: rotate_keys_h.map(|hours| Duration::from_secs(3600 * u64::from(hours))),
             unguarded: self.unguarded,
+            ephemeral: self.ephemeral,
             thresholds: Thresholds::default(),
             loaded: None,
         })

@@ -9,6 +9,7 @@ pub(super) const KEYS: &[&str] = &[
     "state_dir",
     "run_dir",
     "unguarded",
+    "ephemeral",
     "gossip.listen",
     "gossip.advertise",
     "gossip.seeds",

@@ -114,6 +114,7 @@ where
         advertise,
         vtep,
         relay: config.relay.clone(),
+        is_ephemeral: config.ephemeral,
     };
     metrics.set_gossip(transport.counters());
     certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));

@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use super::{Agent, Environment, start};
 use crate::agent::AgentState;
 use crate::certificates::CertificateRequest;
+use crate::certificates::InvitationTerms;
 use crate::certificates::{self, Certificates};
 use crate::config::{Config, Tls};
 use crate::dns::NoDnsSockets;
@@ -131,7 +132,7 @@ impl Host {
     }
 
     async fn invite(&self, uses: usize) -> Token {
-        self.agent.issuer.invite(HOUR, uses, None, Vec::new()).await.unwrap().token
+        self.agent.issuer.invite(terms(HOUR, uses), Vec::new()).await.unwrap().token
     }
 }
 
@@ -205,7 +206,7 @@ async fn a_stolen_token_is_of_no_use_after_its_host_has_joined() {
 #[tokio::test]
 async fn tokens_expire_and_clocks_must_agree() {
     let first = Host::start(&create_ca(), ("a", 21), &[]).await;
-    let token = first.agent.issuer.invite(Duration::from_secs(1), 1, None, Vec::new()).await.unwrap().token;
+    let token = first.agent.issuer.invite(terms(Duration::from_secs(1), 1), Vec::new()).await.unwrap().token;
     sleep(Duration::from_millis(2100)).await;
     let refusal = join(&token, "b", &SigningKey::generate()).await.unwrap_err();
     assert_eq!(refusal, JoinRefused::Expired { issuer: id("a") });
@@ -297,7 +298,7 @@ async fn a_key_can_be_taken_offline_and_brought_back_while_the_agent_runs() {
     let token = first.invite(1).await;
     let issuers = |state: &AgentState| state.view.hosts.values().any(|host| host.records.host.issues);
     second.shows("a can issue", issuers).await;
-    let error = second.agent.issuer.invite(HOUR, 1, None, Vec::new()).await.unwrap_err();
+    let error = second.agent.issuer.invite(terms(HOUR, 1), Vec::new()).await.unwrap_err();
     assert_eq!((error.kind, error.hint.as_deref()), (ErrorKind::Conflict, Some("run `warren invite` on a")));
 
     fs::remove_file(first.issuer_key()).unwrap();
@@ -349,4 +350,8 @@ async fn certificates_are_renewed_over_open_connections_and_survive_in_their_fil
         let [ca, cert, key] = ["ca.pem", "host.pem", "host.key"].map(|file| host.dir.path().join(file));
         assert_eq!(Identity::load(&ca, &cert, &key).unwrap().certificate().validity.to, expiry(host));
     }
+}
+
+fn terms(lifetime: Duration, uses: usize) -> InvitationTerms {
+    InvitationTerms { lifetime, uses, ..InvitationTerms::default() }
 }

@@ -271,6 +271,7 @@ impl HostState {
         HostRecord {
             counter: self.resources.ledger.counter_max,
             draining: journal.host.draining,
+            ephemeral: self.settings.is_ephemeral,
             issues: self.facts.issues,
             links: self.here.links.is_on.then(|| relay.with_learned(&journal.host.paths.reached_at)),
             removed_networks: journal.removed_networks().collect(),

@@ -122,14 +122,16 @@ pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<F
     Some(Finding::problem("seeds-unreachable", Impact::Readiness, &config.host, what, fix))
 }
 
-/// Dead hosts with members of `networks`.
+/// Dead hosts with members of `networks`. Ephemeral hosts are expected to die.
 fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now: Instant) -> Vec<Finding> {
     // If no other host is reachable, the fault is probably local, and `cut_off` reports it.
     if view.isolated || view.seeds_unreachable {
         return Vec::new();
     }
     let mut findings = Vec::new();
-    for (id, host) in view.hosts.iter().filter(|(_, host)| host.liveness == Liveness::Dead) {
+    for (id, host) in
+        view.hosts.iter().filter(|(_, host)| host.liveness == Liveness::Dead && !host.records.host.ephemeral)
+    {
         let live = host.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
         let shared = live.filter(|((network, _), _)| networks.contains(network)).count();
         let Some(since) = host.down_since.filter(|_| shared > 0) else { continue };

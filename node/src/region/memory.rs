@@ -64,7 +64,10 @@ impl HostHistory {
                 Some(new) => Some(new).filter(|new| new.liveness == Liveness::Expired),
                 None => change.old.filter(|old| !old.liveness.is_up()),
             };
-            let Some(host) = silent.and_then(AbsentHost::of) else { continue };
+            let Some(host) = silent.filter(|host| !host.records.host.ephemeral).and_then(AbsentHost::of)
+            else {
+                continue;
+            };
             if local.journal.host.absent.get(change.host) != Some(&host) {
                 Arc::make_mut(&mut local.journal_mut().host.absent).insert(change.host.clone(), host);
             }
@@ -74,7 +77,7 @@ impl HostHistory {
     /// Adds the hosts that have left, or that an older agent has removed.
     fn note_removals(&self, local: &mut HostState, view: &View) {
         for id in view.removed_hosts.keys().filter(|id| !self.view.removed_hosts.contains_key(id)) {
-            let Some(host) = view.hosts.get(id) else { continue };
+            let Some(host) = view.hosts.get(id).filter(|host| !host.records.host.ephemeral) else { continue };
             let removed = &local.journal.host.removals.hosts;
             if removed.get(id) < Some(host.generation) && !removed.knows(id, host.generation) {
                 local.journal_mut().host.removals.hosts.add(id.clone(), host.generation);

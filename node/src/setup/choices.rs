@@ -83,7 +83,7 @@ fn public_address(text: &str) -> Result<IpAddr, &'static str> {
 }
 
 /// Fills in missing settings and applies the arguments.
-pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, Error> {
+pub fn choose(args: &Choices, token: Option<&Token>, settings: &mut ConfigDocument) -> Result<Config, Error> {
     // The address of a joining host depends on which address in the token answers.
     let find = if args.token.is_some() { address::unused } else { address::find };
     let find_address: FindAddress<'_> = &|dir, seeds| {
@@ -121,13 +121,25 @@ pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, E
         // The machine's hostname may change, but the name in the certificate does not.
         let Tls { ca, cert, key, .. } = &config.tls;
         let certified = Identity::load(ca, cert, key).map(|identity| identity.host);
-        let host = certified.unwrap_or_else(|_| args.host.as_ref().unwrap_or(&config.host).clone());
-        settings.set("host", host.as_str())?;
+        let wanted = args.host.as_ref().unwrap_or(&config.host);
+        let host = match certified {
+            Ok(host) => host.to_string(),
+            Err(_) if token.is_some_and(Token::is_ephemeral) => unique_name(wanted, &config)?,
+            Err(_) => wanted.to_string(),
+        };
+        settings.set("host", host)?;
+    }
+    if token.is_some_and(Token::is_ephemeral) && !config.tls.cert.exists() {
+        settings.set("ephemeral", true)?;
     }
     config = settings.check(find_address)?;
+    let name = args
+        .host
+        .as_ref()
+        .filter(|name| !(config.ephemeral && config.host.as_str().starts_with(&name_start(name))));
     let fixed = [
         ("region", args.region.as_ref().map(Region::as_str), config.region.as_str()),
-        ("name", args.host.as_ref().map(HostId::as_str), config.host.as_str()),
+        ("name", name.map(HostId::as_str), config.host.as_str()),
     ];
     for (what, wanted, there) in fixed {
         if let Some(wanted) = wanted.filter(|wanted| *wanted != there) {
@@ -163,6 +175,18 @@ pub fn choose(args: &Choices, settings: &mut ConfigDocument) -> Result<Config, E
         }
     }
     Ok(config)
+}
+
+/// The name of an ephemeral host. It ends with a part of the host's key, so a second attempt to join uses the same name.
+fn unique_name(wanted: &HostId, config: &Config) -> Result<String, Error> {
+    ca_files::create_directory(&config.state_dir)?;
+    let [a, b, c, d, ..] = ca_files::key_at(&config.tls.key)?.verifying_key().0;
+    Ok(format!("{}{:08x}", name_start(wanted), u32::from_be_bytes([a, b, c, d])))
+}
+
+/// The start of such a name. It leaves room in the certificate for a limit.
+fn name_start(wanted: &HostId) -> String {
+    format!("{}-", format!("{:.24}", wanted.as_str()).trim_end_matches(['-', '.']))
 }
 
 fn set_relay(

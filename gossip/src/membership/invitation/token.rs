@@ -23,6 +23,8 @@ const FIRST_ADDRESSES_MAX: usize = 3;
 const PREFIX: &str = "wr1.";
 /// The prefix of a token that sets a limit. Older versions refuse it, and ask for an upgrade.
 const LIMIT_PREFIX: &str = "wr2.";
+/// The same for a token of ephemeral hosts.
+const EPHEMERAL_PREFIX: &str = "wr3.";
 const CHECKSUM_BYTES: usize = 4;
 /// Maximum length of a token. It leaves room for 6 IPv6 addresses and a 63-character host name.
 const TEXT_BYTES_MAX: usize = 512;
@@ -40,6 +42,8 @@ pub struct Token {
     /// The fingerprint of the limit that the issuer will set.
     #[serde(skip)]
     limit: Option<u64>,
+    #[serde(skip)]
+    is_ephemeral: bool,
 }
 
 /// What helps a host from outside to reach a relay.
@@ -74,6 +78,7 @@ impl Token {
             addresses,
             relay: RelayHints::default(),
             limit: None,
+            is_ephemeral: false,
         }
     }
 
@@ -81,6 +86,17 @@ impl Token {
     #[must_use]
     pub fn with_limit(self, limit: Option<&Limit>) -> Self {
         Self { limit: limit.map(Limit::fingerprint), ..self }
+    }
+
+    /// Sets whether the new hosts are ephemeral.
+    #[must_use]
+    pub fn with_ephemeral(self, is_ephemeral: bool) -> Self {
+        Self { is_ephemeral, ..self }
+    }
+
+    /// Whether the new hosts are ephemeral.
+    pub fn is_ephemeral(&self) -> bool {
+        self.is_ephemeral
     }
 
     /// Whether it gives a host with this limit another one.
@@ -155,7 +171,12 @@ impl fmt::Display for Token {
             bytes = postcard::to_extend(rest, bytes).map_err(|_| fmt::Error)?;
         }
         bytes.extend(hash::<CHECKSUM_BYTES>(&[&bytes]));
-        write!(f, "{}{}", if self.limit.is_some() { LIMIT_PREFIX } else { PREFIX }, BASE64.encode(bytes))
+        let prefix = match self.limit {
+            _ if self.is_ephemeral => EPHEMERAL_PREFIX,
+            Some(_) => LIMIT_PREFIX,
+            None => PREFIX,
+        };
+        write!(f, "{prefix}{}", BASE64.encode(bytes))
     }
 }
 
@@ -165,7 +186,9 @@ impl FromStr for Token {
     /// Finds the token in what a person has copied: the text may have quotes, a whole command or more around it, and an
     /// email client or a terminal may have wrapped it. The checksum shows where the token ends.
     fn from_str(text: &str) -> Result<Self, MalformedToken> {
-        for (start, _) in text.match_indices(PREFIX).chain(text.match_indices(LIMIT_PREFIX)) {
+        for (start, prefix) in
+            [PREFIX, LIMIT_PREFIX, EPHEMERAL_PREFIX].into_iter().flat_map(|prefix| text.match_indices(prefix))
+        {
             let mut encoded = String::new();
             for word in text[start + PREFIX.len()..].split_whitespace() {
                 let end = word.find(|c| !is_base64(c));
@@ -174,7 +197,7 @@ impl FromStr for Token {
                     break;
                 }
                 match (decode(&encoded), end) {
-                    (Some(token), _) => return Ok(token),
+                    (Some(token), _) => return Ok(token.with_ephemeral(prefix == EPHEMERAL_PREFIX)),
                     (None, Some(_)) => break,
                     (None, None) => {}
                 }
@@ -182,7 +205,7 @@ impl FromStr for Token {
         }
         let mut versions = text.split("wr").skip(1).filter_map(|rest| rest.split_once('.')?.0.parse().ok());
         Err(match versions.next() {
-            Some(3_u32..) => MalformedToken::Version,
+            Some(4_u32..) => MalformedToken::Version,
             _ => MalformedToken::Mistyped,
         })
     }
@@ -278,7 +301,7 @@ mod tests {
             assert_eq!(mistyped.parse::<Token>(), Err(MalformedToken::Mistyped), "{mistyped}");
             assert_eq!(text[..at].parse::<Token>(), Err(MalformedToken::Mistyped), "{at} characters");
         }
-        assert_eq!(text.replace("wr1.", "wr3.").parse::<Token>(), Err(MalformedToken::Version));
+        assert_eq!(text.replace("wr1.", "wr4.").parse::<Token>(), Err(MalformedToken::Version));
         assert_eq!("wr1.".parse::<Token>(), Err(MalformedToken::Mistyped));
     }
 

@@ -78,6 +78,7 @@ fn the_maximum_number_of_removed_hosts_fits_into_a_record() {
         links: Some(vec![vtep; RELAY_ADDRESSES_MAX]),
         removed_hosts: forgotten,
         removals: Some(u16::MAX),
+        ephemeral: true,
         ..HostRecord::new(name, vtep, mtu)
     };
     let removed_networks = vec![NetworkId::random(); REMOVED_NETWORKS_MAX];

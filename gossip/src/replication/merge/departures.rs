@@ -2,6 +2,7 @@
 //!
 //! - An operator removes a dead host: one host publishes the request, and all agents apply it. A host that is up again,
 //!   or has a newer generation, is not removed.
+//! - Each agent removes an ephemeral host by itself, and takes it back as soon as it is up again.
 //! - A host is expelled when the region no longer trusts its certificate.
 //! - A member may vanish without being released. Its container may still be running, so its resources are retained for
 //!   a while.
@@ -69,7 +70,8 @@ impl ViewBuilder {
         host: Host,
         removed: &mut BTreeMap<HostId, Arc<HostRecords>>,
     ) -> Host {
-        let is_removed = self.removed.get(node_id).is_some_and(|newest| host.generation <= *newest);
+        let is_removed = self.removed.get(node_id).is_some_and(|newest| host.generation <= *newest)
+            || self.hosts.get(node_id).is_some_and(|track| track.is_abandoned);
         if !is_removed || host.liveness.is_up() {
             removed.remove(name);
             return host;

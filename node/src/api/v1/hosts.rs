@@ -29,6 +29,9 @@ pub struct HostRow {
     pub liveness: String,
     /// Whether the host is drained: it accepts no containers, and its members are not in DNS.
     pub draining: bool,
+    /// Whether the host is removed when it has been dead for 5 minutes.
+    #[serde(default)]
+    pub ephemeral: bool,
     /// The address and port of its agent for gossip. A remote host has a stand-in address in `100::/64`.
     pub address: SocketAddr,
     /// The address and port of its VXLAN tunnel endpoint.
@@ -64,6 +67,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
         host: id.clone(),
         liveness: host.liveness.as_str().into(),
         draining: host.records.host.draining,
+        ephemeral: host.records.host.ephemeral,
         address: host.address,
         vtep: SocketAddr::new(host.records.host.vtep, host.records.host.port),
         mtu: host.records.host.mtu,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
-use crate::certificates::limits;
+use crate::certificates::{InvitationTerms, limits};
 use crate::config::{GOSSIP_PORT, seed};
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
@@ -45,11 +45,21 @@ pub struct InvitationRequest {
     /// Lifts the limit of a host that is in the region already. Without this or `networks`, it keeps its limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub all_networks: bool,
+    /// Gives each new host a unique name, and removes it when it has been dead for 5 minutes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ephemeral: bool,
 }
 
 impl Default for InvitationRequest {
     fn default() -> InvitationRequest {
-        InvitationRequest { ttl_s: 3600, uses: 1, to: None, networks: None, all_networks: false }
+        InvitationRequest {
+            ttl_s: 3600,
+            uses: 1,
+            to: None,
+            networks: None,
+            all_networks: false,
+            ephemeral: false,
+        }
     }
 }
 
@@ -71,7 +81,7 @@ pub(crate) async fn invite(
     State(api): State<ApiState>,
     body: Option<Body<InvitationRequest>>,
 ) -> Result<Json<Invitation>, Error> {
-    let InvitationRequest { ttl_s, uses, to, networks, all_networks } =
+    let InvitationRequest { ttl_s, uses, to, networks, all_networks, ephemeral } =
         body.map(|Body(request)| request).unwrap_or_default();
     let lifetime = Duration::from_secs(ttl_s);
     if lifetime.is_zero() || lifetime > INVITATION_LIFETIME_MAX {
@@ -82,6 +92,12 @@ pub(crate) async fn invite(
         let message = format!("an invitation cannot admit {uses} hosts");
         return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
     }
+    if ephemeral && to.is_some() {
+        return Err(Error::invalid(
+            "an ephemeral host has to dial the region, because nobody calls it after its removal",
+        )
+        .hint("leave out `to` or `ephemeral`"));
+    }
     let to = to.map(|to| callable(&api, &to)).transpose()?;
     let limit = match (&networks, all_networks) {
         (Some(_), true) => return Err(Error::invalid("`networks` and `all_networks` exclude each other")),
@@ -90,7 +106,8 @@ pub(crate) async fn invite(
     };
     let mut alternatives = address::alternatives(&api.config, &api.state.borrow());
     alternatives.extend(address::of_other_family(&api.config));
-    let invited = api.agent.issuer.invite(lifetime, uses, limit, alternatives).await?;
+    let invited =
+        api.agent.issuer.invite(InvitationTerms { lifetime, uses, limit, ephemeral }, alternatives).await?;
     // A limited host could not create a network again that has ended with its last member.
     for network in networks.into_iter().flatten() {
         api.agent.networks.create(network, None, false, NetworkChange::default()).await?;

@@ -17,6 +17,8 @@ use super::removals::REMOVALS_MAX;
 pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// How long an invitation is remembered after it expires, so that the refusal can say that the token has expired.
 const KEPT_S: i64 = 7 * 86_400;
+/// How many ephemeral hosts can still be revoked after the view has forgotten them.
+const EPHEMERAL_MAX: usize = 64;
 /// How long a readmitted host has to come back.
 const READMISSION_S: i64 = 7 * 86_400;
 
@@ -29,6 +31,9 @@ pub struct Invitations {
     /// The names of removed hosts, which a new key may take. Their old keys stay in `names`, so that they can be revoked.
     #[serde(default)]
     free_names: BTreeSet<HostId>,
+    /// The latest ephemeral hosts, the oldest first. Only these stay in `names`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ephemeral: Vec<HostId>,
     /// The limits that those keys have, so that a plain invitation repairs a certificate without widening it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     limits: BTreeMap<HostId, Limit>,
@@ -59,6 +64,9 @@ pub struct OpenInvitation {
     /// The limit that it sets. Without one, a host keeps what it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Limit>,
+    /// Whether its hosts are ephemeral.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ephemeral: bool,
 }
 
 impl OpenInvitation {
@@ -141,6 +149,7 @@ impl Invitations {
     /// Releases the name of a host that has left the region voluntarily.
     pub fn remove_owner(&mut self, host: &HostId) {
         self.free_names.remove(host);
+        self.ephemeral.retain(|other| other != host);
         self.names.remove(host);
         self.limits.remove(host);
     }
@@ -155,9 +164,17 @@ impl Invitations {
         self.free_names.insert(host);
     }
 
-    /// Whether a host's key is kept only so that it can be revoked.
+    /// Whether the key of a host outside the view is kept only so that it can be revoked.
     pub fn is_gone(&self, host: &HostId) -> bool {
-        self.free_names.contains(host)
+        self.free_names.contains(host) || self.ephemeral.contains(host)
+    }
+
+    /// Marks the new owner of a name as ephemeral, and forgets the oldest such owner.
+    pub fn note_ephemeral(&mut self, host: HostId) {
+        self.ephemeral.push(host);
+        if self.ephemeral.len() > EPHEMERAL_MAX {
+            self.remove_owner(&self.ephemeral[0].clone());
+        }
     }
 
     /// Accepts or refuses a join request. An accepted request counts as one use of its invitation, unless it repeats an
@@ -207,7 +224,13 @@ impl Invitations {
             invitation.used_by.push(host.clone());
             self.replaced.extend(replaced.map(|key| (key, (host.clone(), now))));
         }
+
+        // A host of the region that only repairs its certificate stays what it is.
+        let is_ephemeral = invitation.ephemeral && (owner.is_none() || self.ephemeral.contains(host));
         self.set_owner(host.clone(), request.key, limit.clone());
+        if is_ephemeral {
+            self.note_ephemeral(host.clone());
+        }
         Ok(limit)
     }
 }
@@ -241,7 +264,7 @@ mod tests {
     }
 
     fn open(expires: i64, uses: usize, limit: Option<Limit>) -> OpenInvitation {
-        OpenInvitation { expires, created: None, uses, used_by: Vec::new(), limit }
+        OpenInvitation { expires, created: None, uses, used_by: Vec::new(), limit, ephemeral: false }
     }
 
     /// A single invitation, with key 1, that admits `uses` hosts.
