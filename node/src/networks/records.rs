@@ -12,6 +12,7 @@ use super::change::NetworkChange;
 use super::subnets::{self, nets_of_hosts};
 use crate::error::Error;
 use crate::host::allocation::allocator::AddressRequirement;
+use crate::host::allocation::networks::setting_counter_bound;
 use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
 use crate::host::{HostState, limit};
@@ -131,6 +132,8 @@ pub(super) fn update_network(
     let network = written.id(&local.here.region);
     let record = own_record(local, written)?;
     let counter = local.resources.ledger.setting_counter(&record);
+    check_counter(local, written, counter)?;
+
     let record = change.apply_names(record, counter)?;
     let mut record = with_forwarding(local, network, record, change.forward);
     if let Some(observe) = change.requests.filter(|observe| *observe != record.observes_requests()) {
@@ -141,6 +144,31 @@ pub(super) fn update_network(
         record.balance = Some(Toggle { counter, disabled: !balance });
     }
     replace_network_record(local, network, &record);
+    Ok(())
+}
+
+/// Fails if a setting with this counter would not take effect on all hosts.
+fn check_counter(local: &HostState, written: &IdOrName<NetworkId>, counter: u64) -> Result<(), Error> {
+    let is_limited = local.here.limit.is_set();
+    let error = Error::conflict(format!(
+        "the change would have no effect: a host has used up the counter of the settings of {written}"
+    ));
+    if counter >= setting_counter_bound(is_limited) {
+        return Err(error.hint(match is_limited {
+            true => "run the command on a host without a limit",
+            false => "revoke the hosts that you do not trust; then remove the network, and create it again",
+        }));
+    }
+
+    // Older agents know no bound, and keep the setting with the highest counter.
+    let network = written.id(&local.here.region);
+    for (id, host) in
+        local.live_hosts().filter(|(_, host)| !host.is_limited() && host.records.host.removals.is_none())
+    {
+        if host.records.networks.get(&network).is_some_and(|record| record.settings_counter() > counter) {
+            return Err(error.hint(format!("upgrade warren on {id}, and run this again")));
+        }
+    }
     Ok(())
 }
 

@@ -109,6 +109,22 @@ impl NetworkRecord {
         self.counter.max(self.settings_counter())
     }
 
+    /// The record in which each setting with at least this counter has the counter 0, and so loses to any other.
+    #[must_use]
+    pub fn with_settings_below(mut self, bound: u64) -> NetworkRecord {
+        let counters = [
+            self.forwarding.as_mut().map(|setting| &mut setting.counter),
+            self.requests.as_mut().map(|setting| &mut setting.counter),
+            self.balance.as_mut().map(|setting| &mut setting.counter),
+            self.domains.as_mut().map(|setting| &mut setting.counter),
+            self.ifname_prefix.as_mut().map(|setting| &mut setting.counter),
+        ];
+        for counter in counters.into_iter().flatten().filter(|counter| **counter >= bound) {
+            *counter = 0;
+        }
+        self
+    }
+
     /// The counter of the latest setting; 0 if there is none.
     pub fn settings_counter(&self) -> u64 {
         let settings = [

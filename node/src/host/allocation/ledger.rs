@@ -164,7 +164,9 @@ impl Ledger {
 
     /// The counter for a new setting of a network. The region's clock may be behind that network's settings.
     pub fn setting_counter(&self, record: &NetworkRecord) -> u64 {
-        self.next_counter().max(record.settings_counter() + 1).min(COUNTER_MAX - 1)
+        // Another host may have pushed that clock up to where settings do not count.
+        let next = self.next_counter().min(COUNTER_MAX / 4);
+        next.max(record.settings_counter() + 1).min(COUNTER_MAX - 1)
     }
 
     /// The counter for a claim to these resources. If a dead host or a vanished member still claims one of them, the

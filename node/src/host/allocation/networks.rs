@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use gossip::View;
 use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{COUNTER_LAST, NetworkRecord, Setting, Toggle};
+use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, Setting, Toggle};
 use gossip::view::Host;
 
 use super::resource::vni_candidate;
@@ -115,13 +115,30 @@ impl Winner {
     /// Finds the winner by comparing the records of all hosts.
     fn of(view: &View, network: NetworkId) -> Option<Winner> {
         let records = view.hosts.iter().filter_map(|(id, host)| {
-            Some((host.liveness == Liveness::Expired, id, host.records.networks.get(&network)?))
+            Some((
+                host.liveness == Liveness::Expired,
+                id,
+                as_counted(host, host.records.networks.get(&network)?),
+            ))
         });
-        let settings =
-            records.clone().map(|(_, _, record)| SharedSettings::of(record)).reduce(SharedSettings::merge)?;
+        let settings = records
+            .clone()
+            .map(|(_, _, record)| SharedSettings::of(&record))
+            .reduce(SharedSettings::merge)?;
         let (expired, host, record) = records.min_by_key(|(expired, host, r)| order(*expired, host, r))?;
-        Some(Winner { expired, host: host.clone(), record: settings.apply(record.clone()) })
+        Some(Winner { expired, host: host.clone(), record: settings.apply(record) })
     }
+}
+
+/// The counter from which a host's settings lose to all others. With the highest counter, a host could fix a setting for
+/// good. The bound of a limited host leaves the other hosts room to overrule it.
+pub(crate) fn setting_counter_bound(is_limited: bool) -> u64 {
+    if is_limited { COUNTER_MAX / 2 } else { COUNTER_MAX / 4 * 3 }
+}
+
+/// A host's record as it takes part in the merge.
+fn as_counted(host: &Host, record: &NetworkRecord) -> NetworkRecord {
+    record.clone().with_settings_below(setting_counter_bound(host.is_limited()))
 }
 
 /// The lowest record wins. That of a limited host comes even after those of expired hosts.
@@ -234,16 +251,21 @@ impl Networks {
         let (was_expired, expired) = (expired(old), expired(new));
         let before = old.map_or(&none, |host| &host.records.networks);
         let after = new.map_or(&none, |host| &host.records.networks);
-        each_change(before, after, |network, old, new| {
-            if old == new && was_expired == expired {
+        let is_same_host = was_expired == expired && old.map(Host::is_limited) == new.map(Host::is_limited);
+        each_change(before, after, |network, old_record, new_record| {
+            if old_record == new_record && is_same_host {
                 return;
             }
+
+            let old = old.zip(old_record).map(|(host, record)| as_counted(host, record));
+            let new = new.zip(new_record).map(|(host, record)| as_counted(host, record));
             let current = match self.unsettled.get(network) {
                 Some(None) => return,
                 Some(winner) => winner.as_ref(),
                 None => self.winners.get(network),
             };
-            let winner = Winner::after(current, RecordChange { host, expired, old, new });
+            let winner =
+                Winner::after(current, RecordChange { host, expired, old: old.as_ref(), new: new.as_ref() });
             if winner.is_none() || winner.as_ref() != current {
                 self.unsettled.insert(*network, winner);
             }
