@@ -4,6 +4,7 @@
 pub(crate) mod allocate;
 mod change;
 mod findings;
+mod heirs;
 pub(crate) mod records;
 pub(crate) mod subnets;
 
@@ -27,6 +28,7 @@ impl NetworkAdmin {
         registry.answer(handle, allocate::coordinate);
         registry.findings.add(findings::all);
         registry.spawn(expire_removals(handle.clone()));
+        registry.spawn(heirs::keep_networks(handle.clone()));
         NetworkAdmin { handle: handle.clone() }
     }
 

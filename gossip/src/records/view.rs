@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::liveness::Liveness;
 use super::record::{
-    CERTIFICATE_KEY, HostRecord, Key, MemberRecord, MemberState, NetworkRecord, Record, SEAL_KEY, Seal,
+    CERTIFICATE_KEY, HostRecord, Keeper, Key, MemberRecord, MemberState, NetworkRecord, Record, SEAL_KEY,
+    Seal,
 };
 use crate::id::{HostId, MemberId, NetworkId};
 use crate::trust::certificate::CertificateDer;
@@ -56,6 +57,25 @@ impl HostRecords {
             [(CERTIFICATE_KEY.to_owned(), certificate.clone())].into_iter().chain(signature)
         });
         records.chain(seal).collect()
+    }
+
+    /// Whether a network was created on this host. An older agent does not say so, but has no other reason to publish a
+    /// network without members.
+    pub fn has_created(&self, network: NetworkId) -> bool {
+        let Some(record) = self.networks.get(&network) else { return false };
+        match self.host.removals {
+            Some(_) => {
+                matches!(&record.keeper, Some(Keeper::Creator(host)) if *host == self.host.name.node_id())
+            }
+            None => !self.members.keys().any(|(of, _)| *of == network),
+        }
+    }
+
+    /// Whether this host has created or inherited a network.
+    pub fn keeps(&self, network: NetworkId) -> bool {
+        let keeper = self.networks.get(&network).and_then(|record| record.keeper.as_ref());
+        self.has_created(network)
+            || matches!(keeper, Some(Keeper::Heir(host)) if *host == self.host.name.node_id())
     }
 
     /// Whether the records have a signature that other hosts can verify.

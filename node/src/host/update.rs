@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gossip::View;
-use gossip::id::MemberId;
-use gossip::record::{HostRecord, MemberState, Record};
+use gossip::id::{MemberId, NetworkId};
+use gossip::record::{HostRecord, Keeper, MemberState, Record};
 use gossip::view::{Host, HostChange, HostRecords};
 use netplumb::plan::Prune;
 use netplumb::state::OwnedObjects;
@@ -153,6 +153,9 @@ impl HostState {
                 seal: None,
                 limit: self.here.limit.clone(),
             };
+            for (network, record) in &mut records.networks {
+                record.keeper = self.keeper(*network);
+            }
             records.confine();
             self.own = OwnRecords {
                 journal: Some(self.journal.clone()),
@@ -289,7 +292,20 @@ impl HostState {
 
     /// This host's records of its networks and members.
     pub(crate) fn journal_records(&self) -> impl Iterator<Item = Record> {
-        self.journal.initial_records().into_iter().filter_map(|record| record.within(&self.here.limit))
+        let mut records = self.journal.initial_records();
+        for record in &mut records {
+            if let Record::Network(network, record) = record {
+                record.keeper = self.keeper(*network);
+            }
+        }
+        records.into_iter().filter_map(|record| record.within(&self.here.limit))
+    }
+
+    /// Why this host publishes a network even without members, if it does.
+    fn keeper(&self, network: NetworkId) -> Option<Keeper> {
+        self.journal.created_networks().get(&network)?;
+        let own = self.here.host.node_id();
+        Some(if self.journal.has_created(network) { Keeper::Creator(own) } else { Keeper::Heir(own) })
     }
 }
 

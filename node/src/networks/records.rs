@@ -4,11 +4,11 @@ use std::iter;
 
 use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::record::{MemberState, NetworkRecord, Toggle};
-use gossip::view::Host;
 use ipnet::{IpNet, Ipv4Net};
 
 use super::allocate::{Blocked, Round, allocate};
 use super::change::NetworkChange;
+use super::heirs::{CREATED_MAX, has_live_keeper, inherit};
 use super::subnets::{self, nets_of_hosts};
 use crate::error::Error;
 use crate::host::allocation::allocator::AddressRequirement;
@@ -16,11 +16,7 @@ use crate::host::allocation::networks::setting_counter_bound;
 use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
 use crate::host::{HostState, limit};
-use crate::text::count;
-
-/// Maximum number of networks created on one host. The limit exists because every host in the region stores a record of
-/// each network.
-const CREATED_MAX: usize = 512;
+use crate::text::{count, some_names};
 
 /// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`
 /// can enable its AAAA records.
@@ -61,11 +57,19 @@ pub(super) fn create_network(
             )
             .into());
     }
+
+    // The record of the host that has removed the network arrives before its list of removals.
+    let is_announced =
+        local.view.hosts.values().any(|host| host.records.host.removed_networks.contains(&network));
+    if is_announced || local.journal.host.removals.networks.get(&network).is_some() {
+        local.journal_mut().announce_removals().networks.undo(network);
+    }
+    local.journal_mut().host.inherited.remove(&network);
     local.journal_mut().create_network(network, record.clone());
     Ok(record)
 }
 
-/// Removes a network that was created here and has no members.
+/// Removes a network without members that was created here, or whose creator is gone.
 pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
     let network = written.id(&local.here.region);
     limit::check(&local.here, &local.view, network)?;
@@ -75,22 +79,24 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
         return Err(Error::conflict(format!("{written} has {}", count(members, "member")))
             .hint(format!("detach them first; `warren ps --all --network {written}` lists them")));
     }
-    if local.journal.created_networks().contains_key(&network) {
-        local.journal_mut().remove_network(network);
-        return Ok(());
+
+    let Some(record) = local.resources.ledger.networks.get(network) else {
+        return Err(Error::not_found(format!("network {written} not found"))
+            .hint("`warren networks` lists all networks"));
+    };
+    let creators = other_creators(local, network);
+    if !creators.is_empty() && !local.journal.has_created(network) {
+        let message = format!("{written} was created on {}, not on this host", some_names(&creators));
+        return Err(Error::not_found(message)
+            .hint("run the command there; if that host is gone for good, first run `warren hosts rm`"));
     }
-    let creators = hosts_that_created(local, network);
-    if !creators.is_empty() {
-        let creators: Vec<&str> = creators.iter().map(|host| host.as_str()).collect();
-        let message = format!("{written} was created on {}, not on this host", creators.join(", "));
-        return Err(Error::not_found(message).hint("run the command there"));
+
+    // The network disappears when its heirs have fetched the removal, and its last addresses have cooled down.
+    if creators.is_empty() {
+        local.journal_mut().announce_removals().networks.add(network, record.counter);
     }
-    // The network disappears by itself when its last addresses have cooled down.
-    if local.view.hosts.values().any(|h| h.records.networks.contains_key(&network)) {
-        local.journal_mut().remove_network(network);
-        return Ok(());
-    }
-    Err(Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks"))
+    local.journal_mut().remove_network(network);
+    Ok(())
 }
 
 /// Stops publishing removals of networks that are in use again.
@@ -102,13 +108,10 @@ pub(super) fn expire_removed_networks(local: &mut HostState) {
     }
 }
 
-/// The other hosts that publish a network without having members of it.
-fn hosts_that_created(local: &HostState, network: NetworkId) -> Vec<HostId> {
-    let has_created = |(host, h): &(&HostId, &Host)| {
-        let has_members = h.records.members.keys().any(|(of, _)| *of == network);
-        **host != local.here.host && h.records.networks.contains_key(&network) && !has_members
-    };
-    local.view.hosts.iter().filter(has_created).map(|(host, _)| host.clone()).collect()
+/// The other hosts of the region on which a network was created.
+fn other_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
+    let others = local.view.remaining_hosts().filter(|(id, _)| **id != local.here.host);
+    others.filter(|(_, host)| host.records.has_created(network)).map(|(id, _)| id.clone()).collect()
 }
 
 /// This host's record of a network that was created here or has members here.
@@ -117,9 +120,11 @@ pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Re
     limit::check(&local.here, &local.view, network)?;
     let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
     own.or(local.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
-        Error::not_found(format!("{written} has no members on this host")).hint(
-            "run the command on a host with a member of this network (see `warren ps --all`), or on the host that created it",
-        )
+        let keeper = local.live_hosts().find(|(_, host)| host.records.keeps(network));
+        let keeper = keeper.map_or("the host that created it", |(id, _)| id.as_str());
+        Error::not_found(format!("{written} has no members on this host")).hint(format!(
+            "run the command on a host with a member of this network (see `warren ps --all`), or on {keeper}"
+        ))
     })
 }
 
@@ -194,6 +199,11 @@ fn replace_network_record(local: &mut HostState, network: NetworkId, record: &Ne
     }
     if local.journal.created_networks().contains_key(&network) {
         local.journal_mut().create_network(network, record.clone());
+    } else if !has_live_keeper(&local.view, network)
+        && local.view.hosts.values().any(|host| !host.is_limited() && host.records.keeps(network))
+    {
+        // The creator misses this change, which would otherwise end with the network's last member.
+        inherit(local, network, record.clone());
     }
 }
 

@@ -42,9 +42,23 @@ pub struct NetworkRecord {
     /// How the names of new members' interfaces start. `None` means `wg`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname_prefix: Option<Setting<IfnamePrefix>>,
+    /// Set by a host that publishes the network even without members. Unlike the other fields, it differs between hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeper: Option<Keeper>,
     /// Fields added by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+/// Why a host keeps a network, with that host's node id. Older agents copy this field from other hosts' records, so it
+/// counts only in the record of the host that it names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Keeper {
+    /// The network was created on the host.
+    Creator(String),
+    /// The host stands in for a creator that is gone.
+    Heir(String),
 }
 
 impl NetworkRecord {
@@ -62,6 +76,7 @@ impl NetworkRecord {
             balance: None,
             domains: None,
             ifname_prefix: None,
+            keeper: None,
             unknown,
         }
     }

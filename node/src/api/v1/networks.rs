@@ -298,7 +298,7 @@ fn detail(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<NetworkDetail
     Ok(NetworkDetail {
         row,
         ula: projection::ula(network),
-        created_here: state.journal.created_networks().contains_key(&network),
+        created_here: state.journal.has_created(network),
         members_by_host,
         claims: NetworkClaims::of(&ledger, network, &record),
     })

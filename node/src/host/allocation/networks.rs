@@ -138,7 +138,8 @@ pub(crate) fn setting_counter_bound(is_limited: bool) -> u64 {
 
 /// A host's record as it takes part in the merge.
 fn as_counted(host: &Host, record: &NetworkRecord) -> NetworkRecord {
-    record.clone().with_settings_below(setting_counter_bound(host.is_limited()))
+    NetworkRecord { keeper: None, ..record.clone() }
+        .with_settings_below(setting_counter_bound(host.is_limited()))
 }
 
 /// The lowest record wins. That of a limited host comes even after those of expired hosts.

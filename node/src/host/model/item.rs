@@ -1,7 +1,7 @@
 //! The parts of the journal that the store writes one by one.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -36,6 +36,8 @@ pub struct HostItems {
     pub removals: Removals,
     /// The hosts that have been silent for long. The view forgets them after a day.
     pub absent: Arc<BTreeMap<HostId, AbsentHost>>,
+    /// Those of the created networks that this host keeps for a creator that is gone.
+    pub inherited: BTreeSet<NetworkId>,
     /// Whether this host is draining.
     pub draining: bool,
     /// The invitations of this host.
@@ -63,6 +65,7 @@ impl HostItems {
             (ItemFile::REMOVED_HOSTS, &mut self.removed_hosts),
             (ItemFile::REMOVALS, &mut self.removals),
             (ItemFile::ABSENT, &mut self.absent),
+            (ItemFile::INHERITED, &mut self.inherited),
             (ItemFile::INVITATIONS, &mut self.invitations),
             (ItemFile::FORMER_ADDRESSES, &mut self.former_addresses),
             (ItemFile::INVENTORIES, &mut self.inventories),
@@ -117,6 +120,7 @@ impl ItemFile {
     pub const OF_RULES: [Self; 3] = [Self::RULES, Self::RULES_COPY, Self::ENFORCED];
     /// For [`HostItems::former_addresses`].
     pub const FORMER_ADDRESSES: Self = Self { name: "former-addresses.json", is_essential: false };
+    const INHERITED: Self = Self { name: "inherited.json", is_essential: false };
     const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };
     /// For [`HostItems::paths`].
     pub const PATHS: Self = Self { name: "paths.json", is_essential: false };

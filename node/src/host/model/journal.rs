@@ -264,7 +264,7 @@ impl Journal {
         self.all().map(|e| e.network).chain(self.created.keys().copied()).collect()
     }
 
-    /// The networks that were created on this host, as last published.
+    /// The networks that this host has created or inherited, as last published.
     pub fn created_networks(&self) -> &BTreeMap<NetworkId, NetworkRecord> {
         &self.created
     }
@@ -279,11 +279,22 @@ impl Journal {
     /// Removes a network that was created on this host. Returns false if it was not created here. The network continues
     /// to exist as long as it has members.
     pub fn remove_network(&mut self, network: NetworkId) -> bool {
-        self.changed.insert(network);
         self.drop_removed_network(network);
         self.removed_networks.insert(0, network);
         self.removed_networks.truncate(REMOVED_NETWORKS_MAX);
+        self.stop_keeping(network)
+    }
+
+    /// Stops keeping a network, without telling the runtimes to remove it. Returns false if it was not kept here.
+    pub fn stop_keeping(&mut self, network: NetworkId) -> bool {
+        self.changed.insert(network);
+        self.host.inherited.remove(&network);
         self.created.remove(&network).is_some()
+    }
+
+    /// Whether a network was created on this host, and not only inherited.
+    pub fn has_created(&self, network: NetworkId) -> bool {
+        self.created.contains_key(&network) && !self.host.inherited.contains(&network)
     }
 
     /// The networks most recently removed through this host, limited to the number that fit in the host's record.

@@ -1,0 +1,173 @@
+//! A network that somebody has created stays until somebody removes it. When its creator is gone, another host inherits
+//! the network, and hands it back if the creator returns.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::id::NetworkId;
+use gossip::record::{MemberState, NetworkRecord};
+use gossip::trust::key::VerifyingKey;
+use gossip::view::{Host, HostRecords};
+use gossip::{Liveness, View};
+use tokio::time::Instant;
+
+use crate::agent::{Handle, TICK, interval};
+use crate::error::Error;
+use crate::host::HostState;
+use crate::host::allocation::networks::Networks;
+
+/// Maximum number of networks that one host keeps. The limit exists because every host in the region stores a record of
+/// each network.
+pub(super) const CREATED_MAX: usize = 512;
+/// How long each host waits for the one before it, which may not know the network.
+const TURN: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+struct Succession {
+    /// The view of the last update.
+    view: Arc<View>,
+    orphans: BTreeMap<NetworkId, OrphanedNetwork>,
+}
+
+/// A network whose keeper is gone.
+struct OrphanedNetwork {
+    record: NetworkRecord,
+    since: Instant,
+}
+
+pub(super) async fn keep_networks(handle: Handle) -> Result<(), Error> {
+    let mut succession = Succession::default();
+    let mut tick = interval(TICK);
+    loop {
+        tick.tick().await;
+        succession = handle.change(move |local| succession.updated(local)).await?;
+    }
+}
+
+impl Succession {
+    fn updated(mut self, local: &mut HostState) -> Succession {
+        if !local.here.limit.is_set() {
+            self.find_orphans(local.gossiped.clone(), local.now);
+        }
+        if local.is_joined() {
+            apply_removals(local);
+            self.adopt_orphans(local);
+            hand_back(local);
+        }
+        self
+    }
+
+    /// Notes the networks of hosts that were removed, revoked, forgotten or replaced.
+    fn find_orphans(&mut self, view: Arc<View>, now: Instant) {
+        for change in view.host_changes_since(&self.view) {
+            let is_replaced = change
+                .old
+                .zip(change.new)
+                .is_some_and(|(old, new)| old.generation != new.generation && key(old) != key(new));
+            let last_view = match change.new {
+                Some(_) if view.removed_hosts.contains_key(change.host) => &view,
+                Some(_) if !is_replaced => continue,
+                _ => &self.view,
+            };
+
+            let host = &last_view.hosts[change.host];
+            let records: &HostRecords = last_view.removed_hosts.get(change.host).unwrap_or(&host.records);
+            for network in
+                host.records.networks.keys().filter(|network| !host.is_limited() && records.keeps(**network))
+            {
+                if let Some(record) = Networks::settings(last_view, *network) {
+                    self.orphans.insert(*network, OrphanedNetwork { record, since: now });
+                }
+            }
+        }
+        self.view = view;
+    }
+
+    fn adopt_orphans(&mut self, local: &mut HostState) {
+        self.orphans.retain(|network, orphan| {
+            let is_removed = local.journal.host.removals.networks.get(network) == Some(orphan.record.counter);
+            !is_removed && !has_live_keeper(&local.view, *network)
+        });
+        if self.orphans.is_empty() {
+            return;
+        }
+
+        let wait = TURN * rank(local);
+        let now = local.now;
+        for (network, orphan) in self.orphans.extract_if(.., |_, orphan| now >= orphan.since + wait) {
+            inherit(local, network, orphan.record);
+        }
+    }
+}
+
+fn key(host: &Host) -> Option<VerifyingKey> {
+    host.records.seal.as_ref()?.key()
+}
+
+/// Whether a host that is up keeps a network.
+pub(super) fn has_live_keeper(view: &View, network: NetworkId) -> bool {
+    view.hosts_up().any(|(_, host)| !host.is_limited() && host.records.keeps(network))
+}
+
+/// How many hosts inherit before this one. They go by name, and ephemeral ones last.
+fn rank(local: &HostState) -> u32 {
+    let able = local
+        .live_hosts()
+        .filter(|(_, host)| host.liveness == Liveness::Alive && host.records.host.removals.is_some());
+    let before = able.filter(|(id, host)| {
+        (host.records.host.ephemeral, *id) < (local.settings.is_ephemeral, &local.here.host)
+    });
+    before.count() as u32
+}
+
+/// Starts keeping a network, if this host has room for it.
+pub(super) fn inherit(local: &mut HostState, network: NetworkId, record: NetworkRecord) {
+    let kept = local.journal.created_networks();
+    if kept.contains_key(&network) || kept.len() >= CREATED_MAX || local.here.limit.is_set() {
+        return;
+    }
+
+    tracing::info!(%network, name = ?record.name, "keeping a network whose creator is gone");
+    local.journal_mut().create_network(network, record);
+    local.journal_mut().host.inherited.insert(network);
+}
+
+/// Leaves each inherited network to its creator, or to an heir with a lower name, once that host has its latest settings.
+fn hand_back(local: &mut HostState) {
+    for network in local.journal.host.inherited.clone() {
+        let latest = local.journal.created_networks().get(&network).map(NetworkRecord::settings_counter);
+        let mut others =
+            local.live_hosts().filter(|(_, host)| host.liveness == Liveness::Alive && !host.is_limited());
+        let has_better_keeper = others.any(|(id, host)| {
+            let is_better =
+                host.records.has_created(network) || (*id < local.here.host && host.records.keeps(network));
+            is_better && host.records.networks.get(&network).map(NetworkRecord::settings_counter) >= latest
+        });
+        drop(others);
+
+        if has_better_keeper && local.gossiped.is_conclusive() {
+            tracing::debug!(%network, "another host keeps the network again");
+            local.journal_mut().stop_keeping(network);
+        }
+    }
+}
+
+/// Drops the networks that were removed while this host kept them, and ends the removal of those that it uses again.
+fn apply_removals(local: &mut HostState) {
+    let journal = local.journal.clone();
+    for network in journal.networks() {
+        let Some(removed) = journal.host.removals.networks.get(&network) else { continue };
+        let kept = journal.created_networks().get(&network);
+        let mut members = journal.all().filter(|entry| entry.network == network);
+        let is_used =
+            members.any(|entry| entry.state != MemberState::Released || entry.claim.counter != removed);
+
+        if is_used || kept.is_some_and(|record| record.counter != removed) {
+            local.journal_mut().announce_removals().networks.undo(network);
+        } else if kept.is_some() {
+            tracing::info!(%network, "another host has removed a network that this one kept");
+            local.journal_mut().stop_keeping(network);
+        }
+    }
+}
