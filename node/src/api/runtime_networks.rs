@@ -1,7 +1,9 @@
 //! Connects the API to the task that creates the region's networks in Docker and Podman.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gossip::id::NetworkId;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// How long a caller waits for a slow runtime.
@@ -14,6 +16,8 @@ pub struct RuntimeNetworks {
     pub requests: mpsc::Sender<oneshot::Sender<()>>,
     /// Whether the task is waiting for a runtime to remove a network. It cannot update the networks meanwhile.
     pub is_removing: watch::Receiver<bool>,
+    /// The networks that the agent has created in this host's runtimes.
+    pub mirrored: watch::Receiver<BTreeSet<NetworkId>>,
 }
 
 impl RuntimeNetworks {

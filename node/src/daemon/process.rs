@@ -118,7 +118,7 @@ async fn serve(
     agent.handle.metrics.set_engine(engine.clone());
     findings::report(&agent.findings, config.clone(), engine);
     let (runtime_networks, follow_networks) =
-        networks::follow(config.clone(), agent.handle.state.clone(), &agent.findings);
+        networks::follow(config.clone(), agent.handle.clone(), &agent.findings);
     let api = ApiState {
         runtime_networks,
         config: config.clone(),

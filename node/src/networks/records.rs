@@ -99,6 +99,16 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
     Ok(())
 }
 
+/// Takes a network out of the runtimes of all hosts, unless a host keeps it or has members in it.
+pub(crate) fn remove_if_unused(local: &mut HostState, network: NetworkId) {
+    if local.view.is_in_use(network) || local.view.hosts.values().any(|host| host.records.keeps(network)) {
+        return;
+    }
+
+    let claim = local.resources.ledger.networks.get(network).map_or(0, |record| record.counter);
+    local.journal_mut().announce_removals().networks.add(network, claim);
+}
+
 /// Stops publishing removals of networks that are in use again.
 pub(super) fn expire_removed_networks(local: &mut HostState) {
     let in_use: Vec<NetworkId> =

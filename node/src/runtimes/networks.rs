@@ -1,15 +1,15 @@
 //! Creates a network in Docker and Podman for each named network of the region.
 //!
 //! A stopped container cannot start again once its network has been removed. The agent therefore does not remove a
-//! network just because its record is missing: the user has to run `warren network rm` or `warren down`. Networks that
-//! the user created are never changed.
+//! network just because its record is missing: the user has to run `warren network rm` or `warren down`, or remove the
+//! runtime's network from which it came. Networks that the user created are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::id::{IdOrName, Name, NetworkId};
+use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -17,12 +17,13 @@ use tokio::time::Instant;
 
 use super::docker::engine::{Engine, NETWORK, Network};
 use super::podman;
-use crate::agent::{AgentState, Findings};
+use crate::agent::{AgentState, Findings, Handle};
 use crate::api::RuntimeNetworks;
 use crate::config::Config;
 use crate::error::Error;
 use crate::finding::{Finding, Impact};
 use crate::networks::check_network_name;
+use crate::networks::records::remove_if_unused;
 
 /// The label of networks that an agent has created. Its value is the private network's id.
 const OWN_LABEL: &str = "warren.id";
@@ -42,7 +43,16 @@ pub(super) struct WantedNetworks {
     /// The named networks, each with its subnet if all hosts agree on it.
     pub(super) named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
     pub(super) removed: BTreeSet<NetworkId>,
+    /// Those of the removed networks that `warren network rm` has removed lately. A user expects these to go at once.
+    announced: BTreeSet<NetworkId>,
     is_leaving: bool,
+}
+
+/// The private networks that one runtime has.
+#[derive(Clone, Default)]
+struct PresentNetworks {
+    by_agent: BTreeSet<NetworkId>,
+    by_user: BTreeSet<NetworkId>,
 }
 
 /// Docker or Podman.
@@ -56,15 +66,18 @@ pub(super) struct ContainerRuntime {
 /// Returns the task that updates the runtimes until the agent stops, and a handle to it.
 pub(crate) fn follow(
     config: Arc<Config>,
-    mut state: watch::Receiver<AgentState>,
+    handle: Handle,
     findings: &Findings,
 ) -> (RuntimeNetworks, impl Future<Output = ()> + use<>) {
     let (requests, mut requested) = mpsc::channel::<oneshot::Sender<()>>(REQUESTS_MAX);
     let (report, problems) = watch::channel(Vec::new());
     findings.add(move |_, _| problems.borrow().clone());
     let (removing, is_removing) = watch::channel(false);
+    let (mirror, mirrored) = watch::channel(BTreeSet::new());
     let task = async move {
+        let mut state = handle.state.clone();
         let runtimes = ContainerRuntime::all(&config);
+        let mut present = vec![PresentNetworks::default(); runtimes.len()];
         let (mut applied, mut next_check) = (WantedNetworks::default(), Instant::now());
         loop {
             let changed = async {
@@ -79,8 +92,12 @@ pub(crate) fn follow(
             let now = state.borrow_and_update().clone();
             let wanted = WantedNetworks::of(&now, &config);
             if reply.is_some() || wanted != applied || Instant::now() >= next_check {
-                let updates = runtimes.iter().map(|runtime| runtime.update(&wanted, &removing));
+                let updates = runtimes
+                    .iter()
+                    .zip(&mut present)
+                    .map(|(runtime, present)| runtime.check(&handle, &config, present, &removing));
                 report.send_replace(futures::future::join_all(updates).await.concat());
+                mirror.send_replace(present.iter().flat_map(|present| &present.by_agent).copied().collect());
                 (applied, next_check) = (wanted, Instant::now() + CHECK_INTERVAL);
             }
             if let Some(reply) = reply {
@@ -88,12 +105,17 @@ pub(crate) fn follow(
             }
         }
     };
-    (RuntimeNetworks { requests, is_removing }, task)
+    (RuntimeNetworks { requests, is_removing, mirrored }, task)
 }
 
 /// The finding for a runtime's network that does not match the region's.
 pub(super) fn wrong_network(name: &str, what: String, fix: &str) -> Finding {
     Finding::problem("runtime-network-wrong", Impact::NewContainers, name, what, fix)
+}
+
+/// The private network of a runtime's network that an agent has created.
+fn own_id(network: &Network) -> Option<NetworkId> {
+    network.labels.get(OWN_LABEL)?.parse().ok()
 }
 
 impl WantedNetworks {
@@ -106,10 +128,19 @@ impl WantedNetworks {
             return WantedNetworks { is_leaving, ..WantedNetworks::default() };
         }
         let hosts = || view.remaining_hosts().map(|(_, host)| &host.records);
-        let mut removed: BTreeSet<NetworkId> =
-            hosts().flat_map(|of| &of.host.removed_networks).copied().collect();
-        removed.retain(|id| !view.is_in_use(*id) && !journal.created_networks().contains_key(id));
-        removed.extend(hosts().flat_map(|of| of.networks.keys()).filter(|id| !here.limit.allows(**id)));
+        let published =
+            BTreeSet::from_iter(view.hosts.values().flat_map(|host| host.records.networks.keys()));
+        let mut announced = BTreeSet::from_iter(hosts().flat_map(|of| &of.host.removed_networks).copied());
+        let mut removed = announced.clone();
+        removed.extend(journal.host.removals.networks.iter().map(|(id, _)| id));
+        removed.retain(|id| {
+            !(published.contains(id) && (view.is_in_use(*id) || journal.created_networks().contains_key(id)))
+        });
+        for id in published.into_iter().filter(|id| !here.limit.allows(**id)) {
+            removed.insert(*id);
+            announced.insert(*id);
+        }
+
         let mut named = BTreeMap::new();
         for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
             let Some(name) = record.name.clone().filter(|name| check_network_name(name.as_str()).is_ok())
@@ -119,13 +150,13 @@ impl WantedNetworks {
             let (_, subnet) = named.entry(name).or_insert((*id, Some(record.subnet)));
             *subnet = subnet.filter(|subnet| *subnet == record.subnet);
         }
-        WantedNetworks { named, removed, is_leaving }
+        WantedNetworks { named, removed, announced, is_leaving }
     }
 
     /// Whether this is an agent-created network that is no longer needed: its private network was removed or now has
     /// another subnet, or this host is leaving the region.
     fn is_obsolete(&self, network: &Network) -> bool {
-        let Some(id) = network.labels.get(OWN_LABEL).and_then(|id| id.parse().ok()) else { return false };
+        let Some(id) = own_id(network) else { return false };
         let wanted = self.named.values().find(|(named, _)| *named == id).and_then(|(_, subnet)| *subnet);
         let is_replaced = wanted.zip(network.subnet()).is_some_and(|(wanted, subnet)| wanted != subnet);
         self.is_leaving || self.removed.contains(&id) || is_replaced
@@ -158,22 +189,58 @@ impl ContainerRuntime {
         named.parse().ok().filter(|_| network.driver == self.driver)
     }
 
-    /// Creates and removes networks. Returns the problems; a runtime that is not running is not a problem.
-    async fn update(&self, wanted: &WantedNetworks, removing: &watch::Sender<bool>) -> Vec<Finding> {
-        let mut problems = Vec::new();
-        if *wanted == WantedNetworks::default() {
-            return problems;
+    /// Brings the runtime and the region into line. Returns the problems; a runtime that is not running is not a problem.
+    async fn check(
+        &self,
+        handle: &Handle,
+        config: &Config,
+        present: &mut PresentNetworks,
+        removing: &watch::Sender<bool>,
+    ) -> Vec<Finding> {
+        let Ok(networks) = self.engine.networks().await else { return Vec::new() };
+        let by_user = networks.iter().filter(|network| own_id(network).is_none());
+        let by_user =
+            by_user.filter_map(|network| Some(self.private_network(network)?.id(&config.region))).collect();
+        let by_agent = networks.iter().filter_map(own_id).collect();
+        let before = std::mem::replace(present, PresentNetworks { by_agent, by_user });
+
+        // `warren down` removes the user's networks too, but only on this host.
+        let state = handle.snapshot();
+        if state.view.is_conclusive() && !WantedNetworks::of(&state, config).is_leaving {
+            for network in before.by_user.difference(&present.by_user).copied() {
+                // This fails only while the agent stops.
+                _ = handle.change(move |local| remove_if_unused(local, network)).await;
+            }
         }
-        let Ok(networks) = self.engine.networks().await else { return problems };
+
+        let wanted = WantedNetworks::of(&handle.snapshot(), config);
+        self.update(&config.host, &networks, &wanted, removing).await
+    }
+
+    /// Creates and removes networks. Returns the problems.
+    async fn update(
+        &self,
+        here: &HostId,
+        networks: &[Network],
+        wanted: &WantedNetworks,
+        removing: &watch::Sender<bool>,
+    ) -> Vec<Finding> {
+        let mut problems = Vec::new();
         let tool = self.tool();
         let mut drivers = BTreeMap::new();
-        for network in &networks {
+        for network in networks {
             let name = network.name.as_str();
             if network.driver == self.driver && wanted.is_obsolete(network) {
                 removing.send_replace(true);
                 let removed = self.remove(name, wanted.is_leaving).await;
                 removing.send_replace(false);
                 let Err(error) = removed else { continue };
+                // The network goes with its last stopped container.
+                if own_id(network)
+                    .is_some_and(|id| wanted.removed.contains(&id) && !wanted.announced.contains(&id))
+                {
+                    continue;
+                }
                 let what = format!("cannot remove the old {tool} network {name}: {error}");
                 problems.push(wrong_network(name, what, "remove its containers").with_semicolon());
             }
@@ -188,11 +255,10 @@ impl ContainerRuntime {
                         "the {tool} network {name} on this host has the driver {driver}, so its containers are not \
                          in the private network {private}"
                     );
-                    problems.push(wrong_network(
-                        name,
-                        what,
-                        &format!("remove it with `{tool} network rm {name}`"),
-                    ));
+                    let command = format!("{tool} network rm {name}");
+                    let finding = wrong_network(name, what, &format!("remove it with `{command}`"));
+                    problems
+                        .push(finding.repaired_by(here, command).only_if("no container needs that network"));
                 }
                 (None, _) if count >= NETWORKS_MAX => {
                     let what =

@@ -17,9 +17,11 @@ use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::allocation;
+use crate::host::allocation::networks::Networks;
 use crate::host::policy::RuleMode;
 use crate::host::projection;
 use crate::networks::NetworkChange;
+use crate::networks::records::remove_if_unused;
 use crate::text::schema;
 
 /// A network of the region.
@@ -275,7 +277,14 @@ pub(crate) async fn remove(
     State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
 ) -> Result<NoContent, Error> {
-    api.agent.networks.remove(network).await?;
+    let id = network.id(&api.config.region);
+    let has_ended = Networks::settings(&api.state.borrow().view, id).is_none();
+    if has_ended && api.runtime_networks.mirrored.borrow().contains(&id) {
+        api.agent.handle.change(move |local| remove_if_unused(local, id)).await?;
+    } else {
+        api.agent.networks.remove(network).await?;
+    }
+
     api.runtime_networks.update().await;
     Ok(NoContent)
 }
