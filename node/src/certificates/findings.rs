@@ -171,7 +171,10 @@ fn few_issuers(view: &View, here: &HostId, ca_host: Option<&HostId>) -> Option<F
     let what = format!("only {only} can issue and renew certificates");
     // To an isolated host, all others look dead.
     if issuer.liveness == Liveness::Dead && !view.isolated {
-        let fix = "start it, or copy the backup of ca.key to another host's state directory";
+        let fix = format!(
+            "start it; or copy the backup of ca.key to another host's state directory, and run `warren hosts add --replace \
+             {only} USER@HOST` there"
+        );
         return Some(
             Finding::warning("issuer-dead", only, what + ", and it is dead", fix).follows_from_silence(),
         );

@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-use gossip::id::{IdOrName, NetworkId};
+use gossip::id::{HostId, IdOrName, NetworkId};
 
 use super::output::Output;
+use super::region::replace::Replacement;
 use crate::api::{Invitation, InvitationRequest};
 use crate::client::Client;
 use crate::error::Error;
@@ -24,6 +25,12 @@ pub struct InviteArgs {
     /// For CI jobs and autoscaled machines: each gets a unique name, and is removed when it has been dead for 5 minutes
     #[arg(long, conflicts_with = "to")]
     ephemeral: bool,
+    /// Free the name of this lost host for the new one, and revoke its key
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["ephemeral", "uses"])]
+    replace: Option<HostId>,
+    /// Do not ask before --replace
+    #[arg(long, short, requires = "replace")]
+    yes: bool,
     #[command(flatten)]
     limit: LimitArgs,
 }
@@ -55,10 +62,18 @@ pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode,
         ephemeral: args.ephemeral,
         ..args.limit.invitation()
     };
+    // The invitation comes first, so that a wrong argument revokes nobody.
     let invitation: Invitation = client.post("/v1/invitations", &request)?;
-    out.one(&invitation, &invitation.token, || {
-        text(&invitation, args.ttl, if args.to.is_some() { " --wait" } else { "" })
-    });
+
+    let mut flags = String::from(if args.to.is_some() { " --wait" } else { "" });
+    if let Some(host) = &args.replace {
+        let sets_limit = request.networks.is_some() || request.all_networks;
+        let next_step = "print a token for its successor".to_owned();
+        Replacement { host, sets_limit, is_confirmed: args.yes, next_step }.make_way(client)?;
+        flags += &format!(" --host {host}");
+    }
+
+    out.one(&invitation, &invitation.token, || text(&invitation, args.ttl, &flags));
     Ok(ExitCode::SUCCESS)
 }
 

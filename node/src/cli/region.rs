@@ -1,6 +1,7 @@
 //! `warren region`: issues the certificates of a region and its hosts, and revokes them.
 
 mod authorities;
+pub(super) mod replace;
 mod revoke;
 mod show;
 mod signing;

@@ -259,7 +259,7 @@ fn ask(
              The token is still valid"
         )),
         JoinRefused::NameTaken { .. } | JoinRefused::IssuersName { .. } => {
-            Error::conflict(refused.to_string()).hint("or choose another name with --host")
+            Error::conflict(refused.to_string()).hint("or add `--replace HOST` to `warren hosts add` or `warren invite`; or choose another name with --host")
         }
         JoinRefused::AddressTaken { .. } | JoinRefused::LimitedIssuer { .. } | JoinRefused::OtherLimit { .. } => Error::conflict(refused.to_string()),
         _ => Error::failed(refused.to_string()),

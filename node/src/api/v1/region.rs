@@ -1,6 +1,6 @@
 //! `/v1/region`: who belongs to the region, who may issue certificates, and which hosts were revoked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use axum::Json;
@@ -45,6 +45,10 @@ pub struct RegionDetail {
     #[serde(default)]
     #[schemars(with = "Vec<schema::HostId>")]
     pub limited: Vec<HostId>,
+    /// Those of these hosts that could issue certificates when they were last heard.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub issuing: Vec<HostId>,
     /// Hosts that need a new certificate before the region can drop its retiring authorities.
     #[schemars(with = "Vec<schema::HostId>")]
     pub awaiting_renewal: Vec<HostId>,
@@ -161,7 +165,12 @@ fn detail(api: &ApiState) -> RegionDetail {
     let absent =
         state.journal.host.invitations.limited_hosts().filter(|id| !state.view.hosts.contains_key(*id));
     let limited = state.view.hosts.iter().filter(|(_, host)| host.is_limited()).map(|(id, _)| id);
+    let mut issuing = BTreeSet::from_iter(
+        state.view.hosts.iter().filter(|(_, host)| host.records.host.issues).map(|(id, _)| id),
+    );
+    issuing.extend(state.journal.host.absent.iter().filter(|(_, host)| host.issues).map(|(id, _)| id));
     RegionDetail {
+        issuing: issuing.into_iter().cloned().collect(),
         limited: limited.chain(absent).cloned().collect(),
         region: api.config.region.to_string(),
         host: api.config.host.clone(),

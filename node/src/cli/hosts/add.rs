@@ -17,6 +17,7 @@ use crate::api::{Invitation, InvitationRequest, MemberRow, NetworkDetail, Region
 use crate::certificates::limits;
 use crate::cli::invite::LimitArgs;
 use crate::cli::output::{self, Output};
+use crate::cli::region::replace::{self, Replacement};
 use crate::cli::up::IN_FOREGROUND;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
@@ -45,7 +46,10 @@ pub struct AddArgs {
     destination: String,
     #[command(flatten)]
     limit: LimitArgs,
-    /// Do not ask before a new limit cuts containers off
+    /// Take the place and the name of this lost host, whose key is revoked
+    #[arg(long, value_name = "HOST", conflicts_with = "host")]
+    replace: Option<HostId>,
+    /// Do not ask before a new limit cuts containers off, or before --replace
     #[arg(long, short)]
     yes: bool,
     /// The binary to install, such as one for another architecture [default: this one]
@@ -148,6 +152,7 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
     }
 
     let mut addition = Addition { client, args, out, shell, delivery };
+    let new_issuer = addition.make_way(&region, limit.as_ref(), is_ours)?;
     let has_opened_ports = args.open_firewall && firewalls::open_here()?;
     let sides = if args.open_firewall { Vec::new() } else { addition.firewalls() };
     // A join without a way takes half a minute to fail. One open side is enough for it, so it is tried anyway.
@@ -161,6 +166,10 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         return Err(with_firewall_advice(error, &sides));
     }
     addition.confirm(limit.as_ref())?;
+    if let Some(host) = new_issuer {
+        replace::make_issuer(client, &host)?;
+        output::note(&format!("{host} can issue certificates now; ca.key stays on {}", region.host));
+    }
 
     let has_changed = !is_member || has_opened_ports || addition.delivery.waiting.is_some();
     print_report(&report.stdout, has_changed, out);
@@ -236,7 +245,7 @@ impl AddArgs {
     /// The options that `warren up` gets from the user.
     fn up_options(&self) -> String {
         let options = [
-            self.host.as_ref().map(|host| format!("--host={host}")),
+            self.host.as_ref().or(self.replace.as_ref()).map(|host| format!("--host={host}")),
             self.via.as_ref().map(|via| format!("--via={via}")),
             self.public.map(|address| format!("--public={address}")),
             self.port.map(|port| format!("--port={port}")),
@@ -249,6 +258,34 @@ impl AddArgs {
 }
 
 impl Addition<'_> {
+    /// Carries out `--replace`, up to the join. Returns the new host if it is to become an issuer afterwards.
+    fn make_way(
+        &self,
+        region: &RegionDetail,
+        limit: Option<&Limit>,
+        is_ours: bool,
+    ) -> Result<Option<HostId>, Error> {
+        let Some(host) = &self.args.replace else { return Ok(None) };
+        let machine = &self.shell.name;
+        if let Some(name) = self.delivery.machine.host.as_ref().filter(|name| *name != host) {
+            return Err(Error::conflict(format!(
+                "{machine} is the host {name}, so it cannot replace {host}"
+            ))
+            .hint("choose another machine, or run `warren down` there first"));
+        }
+        // It is the host itself, or an earlier run has added it.
+        if is_ours {
+            return Ok(None);
+        }
+
+        let issues = !limit.is_some_and(Limit::is_set) && replace::passes_on_issuing(region, host)?;
+        let role = if issues { "an issuer" } else { "a host" };
+        let next_step = format!("add {machine} as {role} of that name");
+        Replacement { host, sets_limit: limit.is_some(), is_confirmed: self.args.yes, next_step }
+            .make_way(self.client)?;
+        Ok(issues.then(|| host.clone()))
+    }
+
     /// The firewalls of this host and of the machine. Empty if this host's agent has another configuration file.
     fn firewalls(&mut self) -> Vec<FirewallSide> {
         let Ok(config) = firewalls::own_config() else { return Vec::new() };

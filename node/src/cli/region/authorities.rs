@@ -20,7 +20,7 @@ use crate::certificates::statements::{add_issuer, drop_retiring, retire_issuer, 
 use crate::certificates::{self, CA_KEY, NEXT_CA_KEY};
 use crate::cli::output::{self, Output};
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::setup::pause;
 use crate::setup::progress::Progress;
 use crate::store::sync_name;
@@ -100,6 +100,23 @@ pub fn change_issuers(client: &Client, command: &IssuerCommand, out: &Output) ->
             Ok(report(out, &format!("{host} is no longer an issuer"), left_behind))
         }
     }
+}
+
+/// Replaces the certificates that a lost issuer has issued, so that its revocation expels no other host.
+pub(super) fn retire_lost_issuer(client: &Client, host: &HostId) -> Result<(), Error> {
+    let args = RetireArgs { signing: SigningArgs::default(), wait: 60, force: false };
+    let region: RegionDetail = client.get("/v1/region")?;
+    let trust = region.trust()?;
+    publish(client, &retire_issuer(&trust, &args.signing.ca(&region, &trust)?, host)?)?;
+
+    // The agent becomes ready a moment after the removal of the last other host.
+    pause(POLL);
+    complete(client, &args).map(drop).map_err(|error| match error.kind {
+        ErrorKind::Timeout => {
+            error.hint("start those hosts, or remove them with `warren hosts rm`, and run this again")
+        }
+        _ => error,
+    })
 }
 
 pub fn rotate(

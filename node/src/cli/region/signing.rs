@@ -14,7 +14,7 @@ use crate::error::Error;
 /// Maximum number of revocations per request.
 const BATCH: usize = 100;
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct SigningArgs {
     /// Directory with ca.key [default: the agent's state directory]
     #[arg(long)]

@@ -10,6 +10,7 @@ use gossip::stand_in::is_private;
 use serde::Serialize;
 
 use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
+use crate::certificates::CA_KEY;
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
 use crate::client::Client;
@@ -101,6 +102,11 @@ impl Report {
             output::note(
                 "if SSH reaches the next host, `warren hosts add USER@HOST` installs warren there and adds it",
             );
+            let key = self.config.state_dir.join(CA_KEY);
+            output::note(&format!(
+                "keep a copy of {} in a safe place: you need it to replace this host",
+                key.display()
+            ));
         }
         if self.is_new_region && self.config.underlay.address_key.is_none() && is_private(address.ip()) {
             let fix = "from another network, add `--via ADDRESS` to `warren up TOKEN`, with this host's public address";
