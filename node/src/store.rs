@@ -1,5 +1,6 @@
 //! Stable storage: what an agent needs after a restart.
 
+mod budget;
 mod directory;
 mod file;
 mod format;
@@ -22,6 +23,7 @@ use gossip::{KnownHost, View};
 use crate::host::Event;
 use crate::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
 
+pub(crate) use budget::WriteBudget;
 pub use directory::{
     DirStore, damaged_files, displaced_seeds, forget_region, has_docker_networks, known_hosts,
     lock_directory, reached_address, remember_limit, save_displaced_seeds, save_reached_address,

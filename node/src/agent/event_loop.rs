@@ -24,6 +24,8 @@ use crate::store::Store;
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// How many changes may wait for the loop. Further callers wait to submit theirs.
 const JOBS_MAX: usize = 256;
+/// How long a stopping agent waits for the last writes of the journal. No caller is waiting for those.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct EventLoop {
     local: HostState,
@@ -42,6 +44,7 @@ pub(crate) struct RunningLoop {
     stop: Option<oneshot::Sender<()>>,
     task: JoinHandle<(HostState, DnsService)>,
     events: JoinHandle<()>,
+    persisting: JoinHandle<()>,
     gossip: GossipSlot,
     _tasks: JoinSet<()>,
 }
@@ -60,7 +63,8 @@ impl RunningLoop {
         tasks.spawn(reconcile(kernel, wanted, report, local.metrics.clone()));
         let ((journal, journals), (report, journal_status)) =
             (JournalWriter::new(), watch::channel(Arc::default()));
-        tasks.spawn(persist(store.clone(), stored, journals, report, local.metrics.clone()));
+        let persisting =
+            tokio::spawn(persist(store.clone(), stored, journals, report, local.metrics.clone()));
         let (events, logs) = watch::channel(Arc::default());
         let (state, states) =
             watch::channel(AgentState { view: local.gossiped.clone(), ..AgentState::of(&local) });
@@ -90,7 +94,7 @@ impl RunningLoop {
         };
         let (task, events) =
             (tokio::spawn(event_loop.run(submitted, stopped)), tokio::spawn(save_events(store, logs)));
-        (RunningLoop { stop: Some(stop), task, events, gossip, _tasks: tasks }, handle)
+        (RunningLoop { stop: Some(stop), task, events, persisting, gossip, _tasks: tasks }, handle)
     }
 
     /// Stops the loop. Returns the last state, and the name service, which answers until dropped.
@@ -99,14 +103,16 @@ impl RunningLoop {
         (&mut self.task).await.ok()
     }
 
-    /// Waits until the events of a stopped loop are saved.
+    /// Waits until the events and the journal of a stopped loop are saved.
     pub(crate) async fn flush(&mut self) {
         let _ = (&mut self.events).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, &mut self.persisting).await;
     }
 }
 
 impl Drop for RunningLoop {
     fn drop(&mut self) {
+        self.persisting.abort();
         self.task.abort();
         self.events.abort();
         self.gossip.send_replace(None);

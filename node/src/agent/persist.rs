@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::host::Event;
 use crate::host::model::{Item, ItemFile, ItemId, Journal};
 use crate::metrics::Metrics;
-use crate::store::Store;
+use crate::store::{Store, WriteBudget};
 
 /// The initial and maximum delay before a failed write is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
@@ -56,7 +56,34 @@ impl JournalWriter {
     }
 }
 
-/// Whenever the journal changes, writes the items that differ from `stored`. Retries after an error.
+/// The budgets of [`ItemFile::BUSY`].
+#[derive(Default)]
+struct BusyFiles {
+    budgets: BTreeMap<ItemFile, WriteBudget>,
+    /// When the first postponed write is due.
+    due: Option<Instant>,
+}
+
+impl BusyFiles {
+    /// Spends the item's budget, or postpones the item.
+    fn may_write(&mut self, item: &Item) -> bool {
+        let Item::Host(file, content) = item else { return true };
+        if !ItemFile::BUSY.contains(file) {
+            return true;
+        }
+
+        let budget = self.budgets.entry(*file).or_default();
+        if let Some(until) = budget.blocked_until(Instant::now()) {
+            self.due = Some(self.due.map_or(until, |due| due.min(until)));
+            return false;
+        }
+        budget.spend(content.encode().map_or(0, |bytes| bytes.len()), Instant::now());
+        true
+    }
+}
+
+/// Whenever the journal changes, writes the items that differ from `stored`. Retries after an error. Writes
+/// what it has postponed when the writer is dropped.
 pub(super) async fn persist<S: Store>(
     store: S,
     mut stored: BTreeMap<ItemId, Item>,
@@ -66,13 +93,22 @@ pub(super) async fn persist<S: Store>(
 ) {
     let mut backoff = BACKOFF.0;
     let mut retry: Option<Instant> = None;
+    let mut busy_files = BusyFiles::default();
     loop {
-        tokio::select! {
-            changed = journals.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
+        let due = retry.into_iter().chain(busy_files.due).min();
+        let is_last = tokio::select! {
+            changed = journals.changed() => changed.is_err(),
+            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => false,
+        };
+        if is_last && busy_files.due.is_none() {
+            return;
         }
+
         let JournalRevision { revision, journal } = journals.borrow_and_update().clone();
-        let failed = write(&store, &mut stored, &journal).await;
+        let (mut changed, gone) = journal.diff(&stored);
+        busy_files.due = None;
+        changed.retain(|item| is_last || busy_files.may_write(item));
+        let failed = write(&store, &mut stored, changed, gone).await;
         if failed != status.borrow().failed {
             for (id, error) in &failed {
                 tracing::error!("failed to write {id} to the journal, will retry: {error}");
@@ -110,9 +146,9 @@ pub(super) async fn save_events<S: Store>(store: S, mut logs: watch::Receiver<Ar
 async fn write<S: Store>(
     store: &S,
     stored: &mut BTreeMap<ItemId, Item>,
-    journal: &Journal,
+    changed: Vec<Item>,
+    gone: Vec<ItemId>,
 ) -> BTreeMap<ItemId, String> {
-    let (changed, gone) = journal.diff(stored);
     // A list that is ahead of the rules after a crash would mean that they are lost.
     let (changed_last, changed) =
         changed.into_iter().partition(|item| item.id() == ItemId::Host(ItemFile::ENFORCED));

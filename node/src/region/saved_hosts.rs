@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep_until};
 use crate::agent::{Handle, TICK, interval};
 use crate::error::Error;
 use crate::host::HostState;
-use crate::store::Store;
+use crate::store::{Store, WriteBudget};
 
-/// How often changed records are saved. The death of a host is saved at once, so that a restarted agent does not consider
+/// How often changed records are saved, within a budget. The death of a host is saved at once, so that a restarted agent does not consider
 /// that host alive.
 const RECORDS_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time between two saves is this interval times the number of hosts. Large regions take longer to write,
@@ -42,8 +42,8 @@ impl SavedHost {
     }
 
     /// The properties that are independent of the host's records.
-    fn liveness(&self) -> (u64, Option<(Duration, u64)>) {
-        (self.generation, self.silent)
+    fn liveness(&self) -> (u64, Option<Duration>) {
+        (self.generation, self.silent.map(|(unit, _)| unit))
     }
 }
 
@@ -56,10 +56,11 @@ pub(super) async fn keep_saved(
 ) -> Result<(), Error> {
     let (mut tick, mut records_due) = (interval(TICK), Instant::now());
     let (mut saved, mut compared) = (Vec::<SavedHost>::new(), Weak::new());
+    let mut budget = WriteBudget::default();
     loop {
         tick.tick().await;
         let (now, gossiped) = (Instant::now(), Arc::downgrade(&handle.state.borrow().gossiped));
-        let is_due = now >= records_due;
+        let is_due = now >= records_due && budget.blocked_until(now).is_none();
         if handle.gossip().is_none() || (!is_due && gossiped.ptr_eq(&compared)) {
             continue;
         }
@@ -79,13 +80,20 @@ pub(super) async fn keep_saved(
         if hosts.len() == saved.len() && saved.iter().zip(&hosts).all(is_same) {
             continue;
         }
+
         saved = hosts;
+        budget.spend(view.hosts.values().map(estimated_bytes).sum(), now);
         if let Err(error) = store.set_known_hosts(&handle.host, view).await {
             tracing::warn!("failed to save the other hosts' records, will retry: {error}");
         }
         drop(turn);
         sleep_until(now + INTERVAL_PER_HOST * saved.len() as u32).await;
     }
+}
+
+/// About how much space a host's records take on disk.
+fn estimated_bytes(host: &Host) -> usize {
+    1200 + 450 * host.records.members.len() + 200 * host.records.networks.len()
 }
 
 /// The region's records without the claims that this host rejects.

@@ -116,6 +116,8 @@ impl ItemFile {
     pub const RULES_COPY: Self = Self { name: "rules-copy.json", is_essential: true };
     /// For [`HostItems::enforced`].
     pub const ENFORCED: Self = Self { name: "enforced.json", is_essential: true };
+    /// The files that every job or request may change. Nothing waits for them, so they are written within a budget.
+    pub const BUSY: [Self; 2] = [Self::FORMER_ADDRESSES, Self::DENIALS];
     /// The files that a change to the rules is written to.
     pub const OF_RULES: [Self; 3] = [Self::RULES, Self::RULES_COPY, Self::ENFORCED];
     /// For [`HostItems::former_addresses`].
