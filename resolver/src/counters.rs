@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+/// How many networks without containers keep their counters.
+const UNUSED_MAX: usize = 64;
+
 /// The response codes that we send, and one entry for all others from upstreams.
 const RCODES: [&str; 8] =
     ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "BADVERS", "OTHER"];
@@ -91,13 +94,19 @@ impl Counters {
         }
     }
 
-    /// Returns the counters of a network. They are never removed, because a counter that restarts from 0 looks like a
-    /// restarted process.
+    /// Returns the counters of a network. A counter that restarts from 0 looks like a restarted process, so those of
+    /// networks without containers are dropped only when there are many.
     pub(crate) fn network(&self, network: &str) -> Arc<NetworkCounters> {
         let mut networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
         match networks.get(network) {
             Some(counters) => Arc::clone(counters),
-            None => Arc::clone(networks.entry(network.to_owned()).or_default()),
+            None => {
+                if networks.values().filter(|counters| Arc::strong_count(counters) == 1).count() >= UNUSED_MAX
+                {
+                    networks.retain(|_, counters| Arc::strong_count(counters) > 1);
+                }
+                Arc::clone(networks.entry(network.to_owned()).or_default())
+            }
         }
     }
 

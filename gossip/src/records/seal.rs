@@ -169,6 +169,12 @@ impl SealVerifier {
         generation_max((self.now_ns)())
     }
 
+    /// Forgets the certificates of all hosts whose node ids are not known.
+    pub(crate) fn retain_hosts(&mut self, is_known: impl Fn(&str) -> bool) {
+        self.hosts.retain(|node_id, _| is_known(node_id));
+        self.trust.retain_names(is_known);
+    }
+
     /// Whether the region trusts the certificate that a host has published.
     pub(crate) fn is_trusted(&mut self, node_id: &str, certificate: &str) -> bool {
         self.verified(&self.trust.current(), node_id, certificate).is_ok()

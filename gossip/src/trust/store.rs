@@ -150,6 +150,11 @@ impl TrustStore {
         }
     }
 
+    /// Forgets which keys have the names of hosts that are not known.
+    pub(crate) fn retain_names(&self, is_known: impl Fn(&str) -> bool) {
+        self.holders().retain(|node_id, _| is_known(node_id));
+    }
+
     fn holders(&self) -> MutexGuard<'_, BTreeMap<String, NameHolder>> {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -24,6 +24,8 @@ use crate::replication::snapshot::{self, Snapshot};
 /// A seed that is not a live host of the view is contacted every Nth interval, so that parts of a region that are
 /// unaware of each other can merge.
 const SEED_PERIOD: u64 = 10;
+/// What is cached about forgotten hosts is dropped every Nth interval.
+const CLEANUP_PERIOD: u64 = 1200;
 /// The number of suspects to contact per interval is `SUSPECT_DIGESTS_BYTES` divided by the size of one digest, but at
 /// least `SUSPECTS_MIN`.
 const SUSPECTS_MIN: usize = 8;
@@ -74,6 +76,11 @@ impl GossipTask {
     /// seed. Contacting seeds and hosts that are down lets a region recover from a long partition.
     pub(super) fn contact_hosts(&mut self) {
         self.intervals += 1;
+        if self.intervals.is_multiple_of(CLEANUP_PERIOD) {
+            self.seals.retain_hosts(|node_id| self.builder.generation(node_id).is_some());
+            self.removed.retain(|owner| self.builder.generation(&owner.node_id) == Some(owner.generation));
+        }
+
         // A round informs both sides. A second one is not worth the bytes to a remote host, whose line may be metered.
         let (callers, is_remote) = (self.rounds.take_callers(), is_stand_in(self.context.config.advertise));
         self.contact_random_hosts(|host| callers.contains(host) && (is_remote || is_stand_in(*host)));

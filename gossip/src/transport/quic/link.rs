@@ -65,6 +65,13 @@ pub struct LinkPlan {
     pub owners: BTreeMap<SocketAddr, Vec<HostId>>,
 }
 
+impl LinkPlan {
+    fn has_seed(&self, seed: &String) -> bool {
+        let mut of_relays = self.relays.values().filter_map(|contact| contact.seed.as_ref());
+        self.seeds.contains(seed) || self.calls.contains(seed) || of_relays.any(|known| known == seed)
+    }
+}
+
 /// Where a host is dialled.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Contact {
@@ -216,8 +223,9 @@ impl Links {
     pub fn set_plan(&self, plan: LinkPlan) {
         let state = &self.0.links;
         if **state.plan.borrow() != plan {
-            state.plan.send_replace(Arc::new(plan));
-            state.change(|_| ());
+            let plan = Arc::new(plan);
+            state.plan.send_replace(plan.clone());
+            state.change(|table| table.seeds.retain(|seed, _| plan.has_seed(seed)));
         }
     }
 

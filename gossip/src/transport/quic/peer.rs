@@ -229,8 +229,8 @@ pub(super) async fn serve(shared: Arc<Shared>, peer: Arc<HostConnection>) {
                 None => return,
             },
             () = peer.wanted.notified() => None,
-            () = time::sleep(UNUSED_BOUND), if peer.established().is_none() => {
-                if shared.forget(&peer) {
+            () = time::sleep(UNUSED_BOUND) => {
+                if peer.established().is_none() && shared.forget(&peer) {
                     return;
                 }
                 continue;
