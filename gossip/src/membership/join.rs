@@ -53,6 +53,7 @@ impl JoinAttempt {
         responder.spawn(probe::answer_probes(known, trust.clone(), wire.clone()));
         let seeds = seeds::follow(&config.seeds, config.advertise, &mut tasks);
         let ProbeResult { response, responders } = probe::probe(&config, &*wire, seeds.clone()).await;
+        tracing::debug!(?responders, ?response, "probed the region");
         let response = response.unwrap_or_default();
         if let Some(address) = response.duplicate {
             return Err(JoinError::DuplicateHost { host: config.identity.host.clone(), address });

@@ -16,7 +16,7 @@ use super::report::PathKind;
 use crate::agent::AgentState;
 use crate::finding::{Finding, Impact};
 use crate::host::projection;
-use crate::text::{allow_udp, outage};
+use crate::text::{allow_udp, outage, some_names};
 
 /// The engine repeats a handshake every second, and takes an answer to the last two.
 const RTT_MAX: Duration = Duration::from_secs(2);
@@ -124,9 +124,13 @@ pub(super) fn other_public(state: &AgentState, public: IpAddr, links: &Links) ->
         state.view.hosts_up().any(|(id, host)| *id != here.host && !here.links.is_remote_pair(host));
     let new = seen.iter().find(|at| at.is_ipv6() == public.is_ipv6() && **at != here.vtep.address)?;
     let what = format!("other hosts see this one at {new}, but its public address is set to {public}");
-    let fix = format!("run `warren up --public {new}`");
-    (!is_reached && !seen.contains(&public))
-        .then(|| Finding::warning("public-address-changed", new, what, fix))
+    let command = format!("warren up --public {new}");
+    let fix = format!("run `{command}`");
+    (!is_reached && !seen.contains(&public)).then(|| {
+        Finding::warning("public-address-changed", new, what, fix)
+            .repaired_by(&here.host, command)
+            .only_if(format!("NAT maps {new} to this host alone"))
+    })
 }
 
 /// Whether this host is a relay, or reaches one.
@@ -152,12 +156,22 @@ fn no_relay(paths: &Paths, state: &AgentState) -> Option<Finding> {
         (false, true) => "; if its address has changed, run `warren invite --to ADDRESS` on an issuer",
         (false, false) => "",
     };
-    let what = format!("no relay answers ({})", places.join(", "));
+    let what = format!("no relay answers ({}){}", places.join(", "), dial_failures(paths));
     let fix = format!("start its agent, and {}{moved}", allow_udp(tcp_port(&state.view)));
     Some(
         Finding::problem("relays-unreachable", Impact::Datapath, &state.here.host, what, fix)
             .follows_from_silence(),
     )
+}
+
+/// Why the latest dials have failed, as the end of a sentence.
+fn dial_failures(paths: &Paths) -> String {
+    let failures = paths.links.as_ref().map(Links::failures).unwrap_or_default();
+    if failures.is_empty() {
+        String::new()
+    } else {
+        format!("; the last attempts failed ({})", some_names(failures))
+    }
 }
 
 /// The relays that this host reaches only over TCP.
@@ -227,7 +241,7 @@ fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     // The addresses of the relays are saved, so a host that reaches one needs no seed, even after a restart.
     let seeds = paths.silent_seeds(state);
     if !seeds.is_empty() && !reaches_relay(paths, state) {
-        let what = format!("no seed answers ({})", seeds.join(", "));
+        let what = format!("no seed answers ({}){}", seeds.join(", "), dial_failures(paths));
         let fix = "give this host the address of a relay with `warren up --via ADDRESS`";
         findings.push(Finding::warning("seeds-silent", &state.here.host, what, fix).follows_from_silence());
     }

@@ -51,7 +51,9 @@ impl Door {
         }
         .await;
         match &outcome {
-            Ok(_) => {}
+            Ok(issued) => {
+                tracing::debug!(%from, host = %wanted.host, issued.is_remote, "passed a certificate on to a new host")
+            }
             // It may ask again as a remote host.
             Err(refusal @ (JoinRefused::Nat { .. } | JoinRefused::Outside { .. })) => {
                 tracing::info!(%from, host = %wanted.host, "{refusal}")

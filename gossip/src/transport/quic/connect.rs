@@ -23,6 +23,7 @@ impl Shared {
     /// Opens a connection and serves it.
     pub(super) async fn dial(self: &Arc<Self>, peer: &Arc<HostConnection>) -> Result<(), Ended> {
         let bound = || HANDSHAKE_BOUND + self.allowance(peer.address);
+        tracing::debug!(address = %peer.address, "dialling");
         let dialling = async {
             let (endpoint, to) = match is_stand_in(self.own.advertise) || is_stand_in(peer.address) {
                 true => (
@@ -73,7 +74,10 @@ impl Shared {
             Err(ended) => Err(ended),
         };
         match &outcome {
-            Ok(established) => self.share_statements(&established.hello),
+            Ok(established) => {
+                tracing::debug!(host = %established.hello.host, address = %connection.remote_address(), dialled, "connected");
+                self.share_statements(&established.hello);
+            }
             Err(Ended::ByUs(refusal)) => self.refuse(&connection, refusal).await,
             Err(_) => {}
         }

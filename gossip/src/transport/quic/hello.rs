@@ -69,6 +69,9 @@ pub(super) enum Ended {
     /// The host is unreachable, or the connection failed.
     #[error(transparent)]
     Lost(#[from] ConnectionError),
+    /// This host has given up before the hellos, for this reason.
+    #[error("{0}")]
+    Local(String),
     /// No valid response.
     #[error("no answer")]
     Silent,
@@ -79,7 +82,7 @@ impl Ended {
     pub(super) fn refusal(&self) -> Option<&Rejection> {
         match self {
             Ended::ByUs(refusal) | Ended::ByPeer(refusal) => Some(refusal),
-            Ended::Lost(_) | Ended::Silent => None,
+            Ended::Lost(_) | Ended::Local(_) | Ended::Silent => None,
         }
     }
 

@@ -15,12 +15,14 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::Instant;
 
 pub(super) use dial::keep;
 pub(super) use inner::InnerSocket;
@@ -41,6 +43,8 @@ use crate::transport::queue::Queue;
 const INBOX_MAX: usize = 256;
 /// How many dials other hosts can cause at once.
 const REQUESTED_DIALS_MAX: usize = 64;
+/// How long the reason for a failed dial is reported. Without a relay, dials are repeated much sooner.
+const FAILURE_KEPT: Duration = Duration::from_secs(30);
 
 /// The links that a host wants, and what it does for others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -133,9 +137,23 @@ pub(super) struct LinkState {
     /// Requests from other hosts to dial them.
     knocks: Queue<(LinkId, MessageKind)>,
     reached_at: Queue<(SocketAddr, Option<String>)>,
+    /// The last failure of each address or name that was dialled lately.
+    failures: Mutex<BTreeMap<String, DialFailure>>,
+}
+
+struct DialFailure {
+    at: Instant,
+    reason: String,
 }
 
 impl LinkState {
+    fn note_failure(&self, place: String, reason: &dyn Display) {
+        tracing::debug!(place, "cannot open a link: {reason}");
+        let mut failures = lock(&self.failures);
+        failures.retain(|_, failure| failure.at.elapsed() < FAILURE_KEPT);
+        failures.insert(place, DialFailure { at: Instant::now(), reason: reason.to_string() });
+    }
+
     /// Also returns the socket for gossip's second endpoint.
     pub(super) fn new(
         host: &HostId,
@@ -161,6 +179,7 @@ impl LinkState {
             requested_dials: Arc::new(Semaphore::new(REQUESTED_DIALS_MAX)),
             knocks: Queue::new(REQUESTED_DIALS_MAX),
             reached_at: Queue::new(4),
+            failures: Mutex::default(),
         };
         (state, inner)
     }
@@ -254,6 +273,13 @@ impl Links {
     /// How links reach a host; `None` if they do not.
     pub fn route_to(&self, host: &HostId) -> Option<LinkRoute> {
         self.0.links.table.borrow().describe(LinkId::of(host), self.0.links.local)
+    }
+
+    /// Why the latest dials have failed, such as `TCP 192.0.2.1:443: Connection refused`.
+    pub fn failures(&self) -> Vec<String> {
+        let failures = lock(&self.0.links.failures);
+        let recent = failures.iter().filter(|(_, failure)| failure.at.elapsed() < FAILURE_KEPT);
+        recent.map(|(place, failure)| format!("{place}: {}", failure.reason)).collect()
     }
 
     /// The seeds and the calls of the plan.

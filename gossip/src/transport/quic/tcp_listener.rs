@@ -66,7 +66,11 @@ pub async fn serve_tcp(
         let (configs, admission) = ((acceptor.clone(), server.clone()), admission.clone());
         let serving =
             serve_stream(shared.clone(), (stream, from), configs, move || lock(&admission).succeeded(ticket));
-        shared.spawn(async { _ = serving.await });
+        shared.spawn(async move {
+            if let Err(error) = serving.await {
+                tracing::debug!(%from, "a stream to the TCP port has failed: {error}");
+            }
+        });
     }
 }
 

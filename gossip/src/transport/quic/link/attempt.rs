@@ -1,5 +1,6 @@
 //! One attempt to open a link. It dials a host's addresses from several sockets, and gives the better ones a head start.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,10 @@ impl DialAttempt {
         let by_seed = async {
             let seed = seed.as_ref()?;
             sleep(HEAD_START * addresses.len().min(1) as u32).await;
-            let found = lookup_host(seed).await.ok()?.filter(|found| !addresses.contains(found));
+            let found = lookup_host(seed)
+                .await
+                .inspect_err(|error| self.shared.links.note_failure(seed.clone(), error));
+            let found = found.ok()?.filter(|found| !addresses.contains(found));
             self.dial_any(&Vec::from_iter(found), Some(seed)).await
         };
         tokio::select! {
@@ -53,19 +57,33 @@ impl DialAttempt {
     /// Dials until a link is open.
     async fn dial_any(&self, addresses: &[SocketAddr], seed: Option<&str>) -> Option<()> {
         let mut dials = FuturesUnordered::new();
-        for socket in &self.sockets {
+        for socket in self
+            .sockets
+            .iter()
+            .filter(|socket| **socket != LinkSocket::Tcp || self.contact.tcp_port.is_some())
+        {
             // An IPv4 socket cannot send to IPv6.
             let usable = addresses.iter().filter(|address| self.shared.links.socket.can_send_to(**address));
             dials.extend(usable.zip(*socket as u32..).map(|(address, position)| async move {
                 sleep(position * HEAD_START).await;
-                (*address, self.dial(*address, *socket, seed).await)
+                tracing::debug!(%address, ?socket, "dialling a link");
+                let dialled = self.dial(*address, *socket, seed).await;
+                if let Err(ended) = &dialled {
+                    self.shared.report_rejection(*address, ended);
+                    self.shared.links.note_failure(self.place(*address, *socket), ended);
+                }
+                dialled
             }));
         }
-        loop {
-            match dials.next().await? {
-                (_, Ok(())) => return Some(()),
-                (address, Err(ended)) => self.shared.report_rejection(address, &ended),
-            }
+        while dials.next().await?.is_err() {}
+        Some(())
+    }
+
+    /// What a dial is sent to, for people.
+    fn place(&self, address: SocketAddr, socket: LinkSocket) -> String {
+        match self.contact.tcp_port.filter(|_| socket == LinkSocket::Tcp) {
+            Some(port) => format!("TCP {}", SocketAddr::new(address.ip(), port)),
+            None => format!("UDP {address}"),
         }
     }
 
@@ -73,24 +91,28 @@ impl DialAttempt {
         &self,
         to: SocketAddr,
         socket: LinkSocket,
-    ) -> Option<(Connecting, Option<Arc<Backlog>>)> {
-        let (state, config) = (&self.shared.links, self.shared.links.client.clone());
+    ) -> io::Result<(Connecting, Option<Arc<Backlog>>)> {
+        let state = &self.shared.links;
+        let config = state.client.clone();
         let endpoint = match socket {
             LinkSocket::Main => self.shared.endpoint.clone(),
-            LinkSocket::Spare => state.socket.spare_endpoint().ok()?,
+            LinkSocket::Spare => state.socket.spare_endpoint()?,
             LinkSocket::Tcp => {
-                let route = (state.local.ip(), to, self.contact.tcp_port?);
+                let port =
+                    self.contact.tcp_port.ok_or_else(|| io::Error::other("the host has no TCP port"))?;
+                let trusted = Trusted::Region(self.shared.trust.clone());
                 let (_, connecting, backlog) =
-                    tcp::dial(route, Trusted::Region(self.shared.trust.clone()), config).await.ok()?;
-                return Some((connecting, Some(backlog)));
+                    tcp::dial((state.local.ip(), to, port), trusted, config).await?;
+                return Ok((connecting, Some(backlog)));
             }
         };
-        Some((endpoint.connect_with(config, to, SERVER_NAME).ok()?, None))
+        Ok((endpoint.connect_with(config, to, SERVER_NAME).map_err(io::Error::other)?, None))
     }
 
     async fn dial(&self, address: SocketAddr, socket: LinkSocket, seed: Option<&str>) -> Result<(), Ended> {
         let (shared, state) = (&self.shared, &self.shared.links);
-        let (connecting, backlog) = self.connect(address, socket).await.ok_or(Ended::Silent)?;
+        let (connecting, backlog) =
+            self.connect(address, socket).await.map_err(|error| Ended::Local(error.to_string()))?;
         let connection = timeout(HANDSHAKE_BOUND, connecting).await?.map_err(Ended::from_connection)?;
         if socket != LinkSocket::Main {
             // The other agent may just have started, so that the next attempt from the main socket will succeed.
@@ -101,9 +123,11 @@ impl DialAttempt {
         let found = distrust::verify(&connection, &shared.trust).ok().map(|of| LinkId::of(&of.host));
         let expected = self.host.or_else(|| Some(state.table.borrow().seeds.get(seed?)?.1));
         let is_linked = |host| state.table.borrow().direct(host).is_some_and(|link| link.socket <= socket);
-        if expected.is_some_and(is_linked) || self.host.zip(found).is_some_and(|(host, found)| host != found)
-        {
+        if expected.is_some_and(is_linked) {
             return Err(Ended::Silent);
+        }
+        if self.host.zip(found).is_some_and(|(host, found)| host != found) {
+            return Err(Ended::Local("another host of the region answers there".to_owned()));
         }
         let host = timeout(HANDSHAKE_BOUND, open(shared, connection, (socket, backlog), seed)).await??;
         if let Some(seed) = seed {

@@ -73,6 +73,7 @@ pub(super) async fn open(
         shared.links.reached_at.push((hello.sees, hello.name.clone()));
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
+    tracing::debug!(host = %established.hello.host, address = %sees, ?socket, "opened a link");
     let link = Arc::new(OpenLink {
         id,
         established,
@@ -139,6 +140,7 @@ async fn serve(shared: Arc<Shared>, link: Arc<OpenLink>, queued: mpsc::Receiver<
         _ = messages => None,
         refusal = distrust::distrusted(connection, &shared.trust) => Some(refusal),
     };
+    tracing::debug!(host = %link.established.hello.host, ?refusal, reason = ?connection.close_reason(), "a link has ended");
     shared.links.change(|table| table.remove(&link));
     let ended = refusal.map(Ended::ByUs).or_else(|| connection.close_reason().map(Ended::from_connection));
     match &ended {
