@@ -38,6 +38,7 @@ pub use runtime_networks::RuntimeNetworks;
 pub use v1::confirmed::Confirmed;
 pub use v1::diagnose::{HostDiagnosis, PingReply, RemoteHost};
 pub use v1::drain::{DrainRequest, DrainResponse, DrainedContainer, DrainsRequest};
+pub use v1::findings::HostFindings;
 pub use v1::hosts::{HostRow, Readmission};
 pub use v1::invitations::{Invitation, InvitationRequest};
 pub use v1::lookup::Lookup;

@@ -3,4 +3,4 @@
 mod answers;
 pub mod explain;
 
-pub(crate) use answers::{ListDrift, start};
+pub(crate) use answers::{ListDrift, ListFindings, start};

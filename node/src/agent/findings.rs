@@ -34,6 +34,21 @@ impl Findings {
         ranked(sources.iter().flat_map(|source| source(state, ledger)).collect())
     }
 
+    /// Like [`collect`](Self::collect), on another thread.
+    pub(crate) async fn collect_in_turn(
+        &self,
+        state: AgentState,
+        ledger: Ledger,
+    ) -> Result<Vec<Finding>, Error> {
+        let findings = self.clone();
+        let turn = self.scrape.clone().lock_owned().await;
+        let found = spawn_blocking(move || {
+            let _turn = turn;
+            findings.collect(&state, &ledger)
+        });
+        found.await.map_err(|_| Error::stopping())
+    }
+
     /// Counts the findings by code.
     pub(crate) async fn sample(
         &self,
@@ -41,13 +56,8 @@ impl Findings {
         state: AgentState,
         ledger: Ledger,
     ) -> Result<(), Error> {
-        let (findings, turn) = (self.clone(), self.scrape.clone().lock_owned().await);
-        let found = spawn_blocking(move || {
-            let _turn = turn;
-            findings.collect(&state, &ledger)
-        });
         let mut counts = BTreeMap::<_, u32>::new();
-        for finding in found.await.map_err(|_| Error::stopping())? {
+        for finding in self.collect_in_turn(state, ledger).await? {
             *counts.entry((finding.code, finding.severity.to_string())).or_default() += 1;
         }
         for ((code, severity), count) in counts {

@@ -10,8 +10,8 @@ use axum::http::StatusCode;
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
 use super::v1::{
-    diagnose, drain, hosts, invitations, map, members, names, networks, region, reset, rotate_keys, rules,
-    status, traffic,
+    diagnose, drain, findings, hosts, invitations, map, members, names, networks, region, reset, rotate_keys,
+    rules, status, traffic,
 };
 use super::{ApiState, openapi, page};
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
@@ -273,6 +273,10 @@ fn host_routes() -> ApiRouter<ApiState> {
                 status::status,
                 operation("status", "Returns the state of the agent and its region.", &[]),
             ),
+        )
+        .api_route(
+            "/v1/findings",
+            get_with(findings::list, operation("listFindings", "Asks all hosts for their findings.", &[PermissionDenied])),
         )
         .api_route(
             "/v1/events",

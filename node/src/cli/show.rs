@@ -1,5 +1,6 @@
 //! `warren ps`, `dns ls`, `status` and `events`.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -9,11 +10,12 @@ use time::UtcOffset;
 
 use super::network::addresses as addresses_of;
 use super::output::Output;
-use crate::api::{MemberRow, NameRow, Status};
+use crate::api::{HostFindings, MemberRow, NameRow, Status};
 use crate::client::Client;
 use crate::error::Error;
+use crate::finding::Severity;
 use crate::host::{Event, rfc3339};
-use crate::text::{count, duration};
+use crate::text::{count, duration, some_names};
 
 #[derive(Debug, Args)]
 pub struct PsArgs {
@@ -34,7 +36,10 @@ pub struct DnsLsArgs {
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Exit with 7 if the agent is not ready or reports a problem
+    /// Show the findings of all hosts, and name those that do not answer
+    #[arg(short, long)]
+    all: bool,
+    /// Exit with 7 if the agent is not ready or reports a problem; with --all, also if another host does, or is silent
     #[arg(long)]
     check: bool,
 }
@@ -137,10 +142,57 @@ pub fn dns_ls(client: &Client, args: &DnsLsArgs, out: &Output) -> Result<ExitCod
 }
 
 pub fn status(client: &Client, args: &StatusArgs, out: &Output) -> Result<ExitCode, Error> {
+    if args.all {
+        return status_of_all(client, args, out);
+    }
+
     let status: Status = client.get("/v1/status")?;
     out.one(&status, if status.ready { "ready" } else { "not ready" }, || text(&status));
     let bad = args.check && !(status.ready && status.problems.is_empty());
     Ok(if bad { ExitCode::from(7) } else { ExitCode::SUCCESS })
+}
+
+fn status_of_all(client: &Client, args: &StatusArgs, out: &Output) -> Result<ExitCode, Error> {
+    let hosts: Vec<HostFindings> = client.get("/v1/findings")?;
+    let is_degraded = hosts.iter().any(|host| {
+        host.error.is_some() || host.findings.iter().any(|finding| finding.severity == Severity::Problem)
+    });
+
+    out.one(&hosts, if is_degraded { "degraded" } else { "ok" }, || text_of_all(&hosts));
+    Ok(if args.check && is_degraded { ExitCode::from(7) } else { ExitCode::SUCCESS })
+}
+
+fn text_of_all(hosts: &[HostFindings]) -> Vec<String> {
+    let answered = hosts.iter().filter(|host| host.error.is_none()).count();
+    let mut lines = vec![format!("{answered} of {} answered", count(hosts.len(), "host"))];
+    for host in hosts {
+        if let Some(error) = &host.error {
+            lines.push(format!("{} did not answer: {error}", host.host));
+        }
+    }
+
+    // A finding about the region appears once, with all hosts that report it.
+    let mut reporters = BTreeMap::<_, Vec<String>>::new();
+    for host in hosts {
+        let name = format!("{}{}", host.host, if host.limited { " (limited)" } else { "" });
+        for finding in &host.findings {
+            reporters
+                .entry((finding.severity, &finding.code, &finding.message))
+                .or_default()
+                .push(name.clone());
+        }
+    }
+
+    lines.push(String::new());
+    lines.push(match reporters.is_empty() {
+        false => "To do:".to_owned(),
+        true if answered == hosts.len() => "Nothing to do.".to_owned(),
+        true => "The hosts that answered report nothing.".to_owned(),
+    });
+    for (((severity, code, message), names), number) in reporters.into_iter().zip(1..) {
+        lines.push(format!("{number:>2}. {severity} on {}: {message} [{code}]", some_names(names)));
+    }
+    lines
 }
 
 fn text(status: &Status) -> Vec<String> {

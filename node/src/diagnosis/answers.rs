@@ -12,8 +12,9 @@ use netplumb::state::PublicKey;
 use serde::{Deserialize, Serialize};
 
 use super::explain::{LocalMember, PathInputs, PathQuery, PathState, ProbeResults, RemoteMember};
-use crate::agent::{Handle, HostRequest, Registry};
+use crate::agent::{Findings, Handle, HostRequest, Registry};
 use crate::dns::DnsService;
+use crate::finding::Finding;
 use crate::host::allocation::MemberKey;
 use crate::host::model::Entry;
 use crate::host::{HostState, projection};
@@ -22,6 +23,20 @@ use crate::paths::echoes::{Echoes, ProbeRequest};
 /// List the operations that would repair your kernel.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ListDrift;
+
+/// List your most important findings.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListFindings;
+
+impl ListFindings {
+    /// How many findings of one host are passed on.
+    pub(crate) const MAX: usize = 100;
+}
+
+impl HostRequest for ListFindings {
+    const NAME: &'static [&'static str] = &["diagnose", "findings"];
+    type Response = Vec<Finding>;
+}
 
 impl HostRequest for PathQuery {
     const NAME: &'static [&'static str] = &["diagnose", "path"];
@@ -51,6 +66,17 @@ pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel:
     registry.answer(&context, inspect);
     registry.answer(&context, probe);
     registry.answer(&context, drift);
+
+    let findings = registry.findings.clone();
+    registry.answer(handle, move |handle, _, ListFindings| list_findings(handle, findings.clone()));
+}
+
+async fn list_findings(handle: Handle, findings: Findings) -> Option<Vec<Finding>> {
+    let state = handle.snapshot();
+    let ledger = state.ledger();
+    let mut found = findings.collect_in_turn(state, ledger).await.ok()?;
+    found.truncate(ListFindings::MAX);
+    Some(found)
 }
 
 /// The state of the path from a local member to another member, as seen by this host.

@@ -1,0 +1,99 @@
+//! `GET /v1/findings`: the findings of all hosts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::{StreamExt as _, stream};
+use gossip::Liveness;
+use gossip::id::HostId;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::agent::AgentState;
+use crate::api::ApiState;
+use crate::diagnosis::ListFindings;
+use crate::error::Error;
+use crate::finding::Finding;
+use crate::text::schema;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How many hosts are asked at a time.
+const CONCURRENCY: usize = 256;
+
+/// What one host reports.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct HostFindings {
+    /// The host.
+    #[schemars(with = "schema::HostId")]
+    pub host: HostId,
+    /// Whether the host is limited. Its words deserve less trust then, so its findings come without `repair`.
+    pub limited: bool,
+    /// Its findings, the most important first; at most 100.
+    pub findings: Vec<Finding>,
+    /// Why the host has not answered; null if it has.
+    pub error: Option<String>,
+}
+
+pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<Vec<HostFindings>>, Error> {
+    let state = api.state.borrow().clone();
+    if state.here.limit.is_set() {
+        return Err(Error::permission_denied("a limited host cannot see the findings of other hosts")
+            .hint("run the command on a host without a limit"));
+    }
+
+    // Ephemeral hosts are expected to die.
+    let expected = state
+        .view
+        .remaining_hosts()
+        .filter(|(_, host)| host.liveness.is_up() || !host.records.host.ephemeral);
+    let mut hosts = BTreeSet::from_iter(expected.map(|(id, _)| id.clone()));
+    hosts.extend(state.journal.host.absent.keys().cloned());
+
+    let reports = stream::iter(hosts).map(|host| report(&api, &state, host));
+    Ok(Json(reports.buffered(CONCURRENCY).collect().await))
+}
+
+async fn report(api: &ApiState, state: &AgentState, host: HostId) -> HostFindings {
+    let limited = state.view.hosts.get(&host).is_some_and(|host| host.is_limited());
+    let mut findings = match ask(api, state, &host).await {
+        Ok(findings) => findings,
+        Err(error) => return HostFindings { host, limited, findings: Vec::new(), error: Some(error) },
+    };
+
+    findings.truncate(ListFindings::MAX);
+    for finding in findings.iter_mut().filter(|_| limited) {
+        finding.repair = None;
+    }
+    HostFindings { host, limited, findings, error: None }
+}
+
+async fn ask(api: &ApiState, state: &AgentState, id: &HostId) -> Result<Vec<Finding>, String> {
+    // This host answers even if it has not joined.
+    if *id == state.here.host {
+        return api
+            .agent
+            .findings
+            .collect_in_turn(state.clone(), state.ledger())
+            .await
+            .map_err(|error| error.message);
+    }
+
+    let host = state.view.hosts.get(id).ok_or("it has been silent for more than a day")?;
+    match host.liveness {
+        Liveness::Dead | Liveness::Expired => Err("it is dead, or out of reach".to_owned()),
+        Liveness::Restarting => Err("its agent is stopped".to_owned()),
+        Liveness::Alive | Liveness::Suspect => {
+            let answer = api.agent.handle.ask(id, &ListFindings, TIMEOUT).await;
+            answer.map_err(|error| {
+                match host.release().filter(|release| *release != env!("CARGO_PKG_VERSION")) {
+                    Some(release) => format!(
+                        "it runs warren {release}, which may not support this; run `warren status` there"
+                    ),
+                    None => error,
+                }
+            })
+        }
+    }
+}
