@@ -1,6 +1,7 @@
 //! `warren doctor`: checks this host and its agent.
 
 pub(super) mod checks;
+mod report;
 #[cfg(test)]
 mod tests;
 
@@ -17,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use self::checks::{CheckResult, Health};
 use super::config::ConfigArgs;
-use super::output::Output;
+use super::output::{self, Output};
 use crate::api::{HostDiagnosis, Status};
 use crate::certificates;
 use crate::client::{Client, block_on};
@@ -38,6 +39,9 @@ const HURRIED_RESOLVER_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct DoctorArgs {
     #[command(flatten)]
     config: ConfigArgs,
+    /// Also write what a bug report needs into this new file: names, addresses and the log, but no private key or token
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
 }
 
 pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<ExitCode, Error> {
@@ -83,6 +87,14 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
             out.line("warnings in `warren status`");
             warnings.iter().for_each(|warning| out.line(&format!("  {warning}")));
         }
+    }
+
+    if let Some(path) = &args.report {
+        report::write(path, &findings, config.as_ref().ok(), status.is_ok().then_some(&client))?;
+        output::note(&format!(
+            "wrote {}; it names your hosts, containers and addresses, so read it before you share it",
+            path.display()
+        ));
     }
     Ok(if worst >= Health::Warning { ExitCode::from(7) } else { ExitCode::SUCCESS })
 }

@@ -215,3 +215,16 @@ mod tests {
         assert!(parse_error("INFO well").is_none());
     }
 }
+
+/// The last lines that warren's services have logged, or why they are unknown.
+pub fn recent_log() -> String {
+    if !is_running() {
+        return "this machine has no systemd: add the agent's output yourself".to_owned();
+    }
+
+    let arguments = ["--no-pager", "--output=short-iso", "--lines=2000", "--unit=warren*"];
+    match Command::new("journalctl").args(arguments).output() {
+        Ok(output) => String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned(),
+        Err(error) => format!("cannot run journalctl: {error}"),
+    }
+}
