@@ -270,7 +270,7 @@ mod tests {
     /// A single invitation, with key 1, that admits `uses` hosts.
     fn invitations(uses: usize) -> Invitations {
         let mut invitations = Invitations::default();
-        invitations.add(VerifyingKey([1; 32]), open(NOW + 60, uses, None), NOW);
+        invitations.add(VerifyingKey([1; 32]), open(NOW + 60, uses, None));
         invitations
     }
 
@@ -309,8 +309,8 @@ mod tests {
             Ok(one.clone()),
             "at another issuer"
         );
-        all.add(VerifyingKey([2; 32]), open(NOW, 1, Some(one.clone())), NOW);
-        all.add(VerifyingKey([3; 32]), open(NOW, 1, Some(two.clone())), NOW);
+        all.add(VerifyingKey([2; 32]), open(NOW, 1, Some(one.clone())));
+        all.add(VerifyingKey([3; 32]), open(NOW, 1, Some(two.clone())));
         let mut ask = |invitation, key, tells| redeem(&mut all, &asking(invitation, key, tells), NOW);
         assert_eq!([ask(2, old_key, false), ask(1, old_key, false)], [Ok(one.clone()), Ok(one)]);
         assert!(matches!(ask(3, old_key, false), Err(JoinRefused::OtherLimit { .. })));
@@ -349,8 +349,34 @@ mod tests {
             assert!(clock.to_string().contains(words), "{clock}");
         }
         redeem(&mut invitations, &request(1, "b", 2), NOW).unwrap();
-        invitations.add(VerifyingKey([2; 32]), open(NOW, 1, None), NOW + 60 + KEPT_S);
+        invitations.forget_obsolete(NOW + 60 + KEPT_S);
         let forgotten = refused(&mut invitations, &request(1, "b", 2), NOW + 60 + KEPT_S);
         assert!(matches!(forgotten, JoinRefused::Unknown { .. }), "{forgotten}");
+    }
+
+    #[test]
+    fn a_token_from_a_clock_that_was_ahead_is_void() {
+        const DAY: i64 = 86_400;
+        for (created, expires) in [(Some(NOW + DAY), NOW + DAY + 60), (None, NOW + 700 * DAY)] {
+            let mut invitations = Invitations::default();
+            invitations.add(VerifyingKey([1; 32]), OpenInvitation { created, ..open(expires, 1, None) });
+
+            let refusal = redeem(&mut invitations, &request(1, "b", 2), NOW).unwrap_err();
+            assert!(matches!(refusal, JoinRefused::Expired { .. }), "{refusal}");
+            invitations.forget_obsolete(NOW);
+            assert_eq!(invitations, Invitations::default());
+        }
+    }
+
+    #[test]
+    fn only_the_latest_ephemeral_hosts_are_remembered() {
+        let mut invitations = Invitations::default();
+        invitations.add(VerifyingKey([1; 32]), OpenInvitation { ephemeral: true, ..open(NOW, 200, None) });
+        for number in 0..200 {
+            redeem(&mut invitations, &request(1, &format!("job-{number}"), number), NOW).unwrap();
+        }
+
+        assert_eq!(invitations.owners().len(), EPHEMERAL_MAX);
+        assert!(invitations.is_gone(&"job-199".parse().unwrap()), "a rotation does not wait for it");
     }
 }

@@ -188,8 +188,12 @@ fn a_port_scan_does_not_hide_other_clients_and_old_denials_expire() {
     denials.add(network, (1..5000).rev().map(|port| traffic(format!("web.scan web.db:{port}"))).collect(), 0);
     denials.add(network, vec![traffic("run.job web.db:5432".into())], 86_400_000);
     assert_eq!((denials.of(network).0.len(), denials.of(network).1), (65, true));
-    denials.add(network, Vec::new(), 35 * 86_400_000);
+    let mut denials = denials.aged(35 * 86_400_000);
     assert_eq!((denials.of(network).0.len(), denials.of(network).1), (1, false));
+
+    // A clock that was ahead does not keep an entry for longer.
+    denials.add(network, vec![traffic("run.job web.db:80".into())], 700 * 86_400_000);
+    assert_eq!(denials.aged(40 * 86_400_000).aged(75 * 86_400_000), Denials::default());
 }
 
 #[test]
