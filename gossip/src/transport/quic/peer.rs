@@ -213,6 +213,10 @@ impl HostConnection {
         _ = self.link.subscribe().wait_for(up).await;
     }
 
+    fn is_certificate_refused(&self) -> bool {
+        matches!(*self.link.borrow(), ConnectionState::Refused(Rejection::Tls(_)))
+    }
+
     fn is_waited_for(&self) -> bool {
         self.link.receiver_count() > 0
     }
@@ -222,6 +226,7 @@ impl HostConnection {
 /// unused.
 pub(super) async fn serve(shared: Arc<Shared>, peer: Arc<HostConnection>) {
     let mut backoff = BACKOFF_MIN;
+    let mut was_connected = false;
     loop {
         let message = tokio::select! {
             message = peer.next() => match message {
@@ -236,7 +241,12 @@ pub(super) async fn serve(shared: Arc<Shared>, peer: Arc<HostConnection>) {
                 continue;
             }
         };
-        if let Some(established) = connect(&shared, &peer).await {
+
+        // An expired certificate is refused only after the hellos, when the connection already counts as open.
+        if std::mem::take(&mut was_connected) && peer.is_certificate_refused() {
+            backoff = BACKOFF_MAX;
+        } else if let Some(established) = connect(&shared, &peer).await {
+            was_connected = true;
             backoff = BACKOFF_MIN;
             if let Some(message) = message {
                 write(&shared, &peer, &established, message).await;
