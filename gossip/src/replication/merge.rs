@@ -204,7 +204,11 @@ impl ViewBuilder {
                 down_since: host.down_ms.map(|ms| ago(ms, now)),
             };
             builder.restore(&known, host.key_values.iter().map(|(k, v)| (k.as_str(), v.as_str())), now);
+            if host.is_removed() {
+                builder.memory.removed_hosts.insert(host.host.node_id(), host.generation);
+            }
         }
+        builder.merge_removed();
         builder.void_generations_above(config.generation_max(), now);
         builder
     }
@@ -520,8 +524,11 @@ impl ViewBuilder {
     }
 
     fn is_alone(&self) -> bool {
-        self.others()
-            .all(|track| track.tracker.liveness() == Liveness::Expired || track.is_removed(&self.view))
+        self.others().all(|track| match track.tracker.liveness() {
+            Liveness::Expired => true,
+            Liveness::Dead if track.is_ephemeral() => true,
+            _ => track.is_removed(&self.view),
+        })
     }
 
     /// Whether all other hosts have left or were removed, so that no seed is expected to answer.

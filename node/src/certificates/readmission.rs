@@ -87,12 +87,11 @@ pub(super) fn readmit(local: &mut HostState, identity: &Identity, host: &HostId)
 fn member_key(local: &mut HostState, identity: &Identity, host: &HostId) -> Option<VerifyingKey> {
     let journal = local.journal.clone();
     let removed = journal.host.removals.hosts.get(host);
-    let is_in_view = local.gossiped.hosts.contains_key(host);
+    let generation = local.gossiped.hosts.get(host).map(|host| host.generation);
     let names = HostNames { local, identity };
 
     let key = match journal.host.absent.get(host) {
-        // A removed host has no published key.
-        _ if is_in_view => names.published_key(host),
+        _ if generation.is_some() => names.published_key(host).filter(|_| removed < generation),
         Some(absent) => (removed < Some(absent.generation)).then_some(absent.key),
         None => journal.host.invitations.owner(host).copied().filter(|_| removed.is_none()),
     };

@@ -28,7 +28,7 @@ struct HostHistory {
 
 pub(super) async fn keep(handle: Handle, identity: Arc<Identity>) -> Result<(), Error> {
     let mut history = HostHistory::default();
-    let mut told = RegionMemory::default();
+    let mut told = None;
     handle.state.clone().wait_for(|state| state.not_joined.is_none()).await.map_err(|_| Error::stopping())?;
 
     let mut tick = interval(TICK);
@@ -38,11 +38,11 @@ pub(super) async fn keep(handle: Handle, identity: Arc<Identity>) -> Result<(), 
         history = handle.change(move |local| history.updated(local, &identity)).await?;
 
         let memory = handle.change(|local| for_gossip(local)).await?;
-        if memory != told
+        if told.as_ref() != Some(&memory)
             && let Some(gossip) = handle.gossip()
         {
             gossip.remember(memory.clone()).await;
-            told = memory;
+            told = Some(memory);
         }
     }
 }

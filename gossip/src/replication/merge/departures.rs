@@ -46,7 +46,7 @@ impl ViewBuilder {
         self.merge_removed();
     }
 
-    fn merge_removed(&mut self) {
+    pub(super) fn merge_removed(&mut self) {
         let mut removed = self.memory.removed_hosts.clone();
         for accepted in self.hosts.values().filter_map(|track| track.accepted()) {
             for (node_id, generation) in &accepted.records.host.removed_hosts {
