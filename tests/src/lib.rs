@@ -9,6 +9,7 @@
 
 pub mod breakage;
 pub mod bulk;
+pub mod calendar;
 pub mod chaos;
 pub mod cli;
 pub mod container;
