@@ -13,3 +13,4 @@ mod runtimes;
 mod security;
 mod server;
 mod tables;
+mod years;
