@@ -7,6 +7,7 @@ mod docker;
 mod docker_daemon;
 mod docker_life;
 mod docker_nat;
+mod docker_networks;
 mod docker_options;
 mod labels;
 mod netavark;

@@ -3,6 +3,7 @@
 mod logins;
 mod refusals;
 mod setups;
+mod successors;
 
 use std::time::Duration;
 

@@ -107,7 +107,10 @@ fn one_invitation_repairs_all_expired_hosts() {
     hosts.iter().for_each(|host| _ = host.run("systemctl start warren").ok());
     for status in [
         first_step(b, "the certificate expired"),
-        first_step(a, "cannot connect: host-b, host-c. Run `warren invite --uses 2` on host-a"),
+        first_step(
+            a,
+            "cannot connect: host-b, host-c. If they are still yours, run `warren hosts readmit host-b host-c` on host-a",
+        ),
     ] {
         assert!(!status.contains("firewall") && !status.contains("allow UDP"), "{status}");
     }

@@ -9,7 +9,7 @@ use gossip::record::{COUNTER_LAST, HostRecord, MemberRecord, NetworkRecord, Publ
 use node::host::projection::StableName;
 use serde_json::{Value, json};
 use tests::docker::{Docker, IMAGE};
-use tests::findings::{findings, wait_for_finding, wait_for_no_finding};
+use tests::findings::{findings, run_repair, wait_for_finding, wait_for_no_finding};
 use tests::internet::{Internet, paths, wait_for_path};
 use tests::topology::Nat;
 use tests::{Attached, Container, Host, Lab, eventually, lab, seconds, want};
@@ -168,6 +168,35 @@ fn a_limited_host_changes_nothing_about_another_network() {
     let asked = agent.asked.lock().unwrap();
     let allocations = Vec::from_iter(asked.iter().filter(|request| request.contains("allocate")));
     assert!(allocations.iter().all(|request| request.contains(&id("backup").to_string())), "{allocations:?}");
+}
+
+#[test]
+fn a_limited_host_fixes_no_setting_for_good() {
+    let scene = Scene::new();
+    let Scene { a, b, agent, .. } = &scene;
+    let fixed = NetworkRecord {
+        forwarding: Some(Toggle { counter: COUNTER_LAST, disabled: true }),
+        balance: Some(Toggle { counter: COUNTER_LAST / 2, disabled: true }),
+        requests: Some(Toggle { counter: COUNTER_LAST / 4 * 3, disabled: true }),
+        ..agent.records.networks[&id("backup")].clone()
+    };
+    scene.publish(vec![Record::Network(id("backup"), fixed)]);
+    assert_eq!(json(a, "network inspect backup")["forward"], false);
+
+    run_repair(&wait_for_finding(a, ("limit-exceeded", "pi"), seconds(5)), &[a]).ok();
+    for value in ["on", "off", "on"] {
+        a.shell(&format!(
+            "warren network update backup --forward {value} --balance {value} --requests {value}"
+        ))
+        .ok();
+        eventually(seconds(10), "the settings have changed", || {
+            let network = json(b, "network inspect backup");
+            want(
+                ["forward", "balance", "requests"].iter().all(|setting| network[setting] == (value == "on")),
+                network,
+            )
+        });
+    }
 }
 
 #[test]
