@@ -12,6 +12,7 @@ mod allocation;
 mod attach;
 mod baseline;
 mod boot;
+mod churn;
 mod convergence;
 mod datapath;
 mod deploy;
@@ -38,12 +39,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 14] = [
+const BENCHES: [&str; 16] = [
     "agent",
     "allocation",
     "attach",
     "audit",
     "boot",
+    "churn",
     "convergence",
     "datapath",
     "deploy",
@@ -53,6 +55,7 @@ const BENCHES: [&str; 14] = [
     "runtimes",
     "simulation",
     "tables",
+    "wear",
 ];
 /// Benchmarks that need no namespaces.
 const PLAIN: [(&str, Measure); 3] = [
@@ -117,7 +120,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if ["agent", "attach", "audit", "datapath", "deploy", "dns", "growth", "paths", "tables"]
+    if ["agent", "attach", "audit", "churn", "datapath", "deploy", "dns", "growth", "paths", "tables", "wear"]
         .into_iter()
         .any(wanted)
     {
@@ -191,7 +194,9 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     let paths = || simple("paths", &datapath::paths::measure);
     let (deploy, tables) = (|| simple("deploy", &deploy::measure), || simple("tables", &tables::measure));
     let audit = || simple("audit", &tables::audits);
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 9] = [
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); 11] = [
+        ("churn", &|| simple("churn", &churn::measure)),
+        ("wear", &|| simple("wear", &|| churn::wear(dir))),
         ("audit", &audit),
         ("agent", &agent),
         ("attach", &attach),
