@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::id::{IdOrName, NetworkId};
+use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::trust::Trust;
 use tokio::time::Instant;
 
@@ -23,13 +23,14 @@ pub(super) fn all(
     trust: &Trust,
     (now, now_ms): (Instant, u64),
 ) -> Vec<Finding> {
-    let (book, mut findings) = (&state.journal.host.rules, Vec::from_iter(lacking(state.rule_standing(now))));
+    let (book, mut findings) =
+        (&state.journal.host.rules, Vec::from_iter(lacking(state.rule_standing(now), &state.here.host)));
     for (network, host) in state.rules.unverified().iter().take(NAMED_MAX) {
         let network = ledger.networks.written(*network);
         let what = format!("host {host} has rules for {network} that no issuer has signed");
         let fix = format!(
-            "start an issuer's agent, or set the mode with `--rules` and apply the rules again; if you do not \
-             trust {host}, revoke it"
+            "start the agent of an issuer that has them, or set the mode with `--rules` and apply the rules \
+             again; if you do not trust {host}, revoke it"
         );
         findings.push(Finding::problem("rules-unverified", Impact::Containers, network, what, fix));
     }
@@ -38,7 +39,8 @@ pub(super) fn all(
         let network = policy.written();
         let what =
             format!("a former issuer or CA has signed the rules of {network}, so new hosts cannot join it");
-        let fix = "start an issuer's agent, or copy ca.key into a host's state directory";
+        let fix = "start the agent of an issuer that has them, or copy ca.key into the state directory of a \
+                   trusted host that has them";
         findings.push(Finding::problem("rules-orphaned", Impact::Containers, network, what, fix));
     }
     for network in
@@ -68,12 +70,12 @@ pub(super) fn all(
 /// What to do about lost rules.
 pub(super) fn restoring(network: &IdOrName<NetworkId>) -> String {
     format!(
-        "start the agent of a host that has them; if none has, run `warren rules apply --network {network} FILE` or \
-         `warren network update {network} --rules off` on an issuer"
+        "start the agent of a host that has them; if none has, run `warren rules apply --network {network} FILE` on an \
+         issuer, or, to allow all traffic, `warren network update {network} --rules off`"
     )
 }
 
-fn lacking(standing: RuleStanding) -> Option<Finding> {
+fn lacking(standing: RuleStanding, here: &HostId) -> Option<Finding> {
     let restart = |host| {
         format!(
             "run `warren status` on host {host}, and restart its agent; if you do not trust it, revoke it"
@@ -89,13 +91,22 @@ fn lacking(standing: RuleStanding) -> Option<Finding> {
         }
         RuleStanding::Missing { is_up, holder: host } => {
             let what = "this host accepts no containers until it has the region's rules";
-            let fix = match is_up {
-                true => restart(host),
-                false => {
-                    format!("start the agent of host {host}, or remove it with `warren hosts rm {host}`")
-                }
-            };
-            Some(Finding::problem("rules-awaited", Impact::Containers, host, what, fix))
+            if *is_up {
+                return Some(Finding::problem(
+                    "rules-awaited",
+                    Impact::Containers,
+                    host,
+                    what,
+                    restart(host),
+                ));
+            }
+
+            let command = format!("warren hosts rm {host}");
+            let condition =
+                format!("{host} is gone for good, and the networks may be open without its rules");
+            let fix = format!("start the agent of host {host}; only if {condition}, run `{command}`");
+            let finding = Finding::problem("rules-awaited", Impact::Containers, host, what, fix);
+            Some(finding.repaired_by(here, command).only_if(condition))
         }
     }
 }
@@ -138,9 +149,8 @@ fn renamed_apps(state: &AgentState, policy: &Policy, now_ms: u64) -> Vec<Finding
             "the rule `{rule}` of {network} names {gone}, which has no containers, while the same traffic of \
              another app is denied; the closest name is {closest}"
         );
-        let quoted = new.to_string().replace('*', "'*'");
-        let fix =
-            format!("if {closest} has replaced {gone}, run `warren allow --network {network} {quoted}`");
+        // The app may only be stopped, and the other one denied on purpose. So no command offers to allow it.
+        let fix = format!("start {gone} again, or, if you have renamed it, put its new name into that rule");
         findings.entry(gone.clone()).or_insert(Finding::warning("rules-app-gone", gone, what, fix));
     }
     findings.into_values().collect()

@@ -9,7 +9,7 @@ use gossip::quic::Quic;
 use gossip::record::{HostRecord, Record};
 use gossip::{Identity, JoinAttempt, Timings};
 use node::host::model::ItemFile;
-use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
 use tests::host::GOSSIP_PORT;
 use tests::{Host, Lab, eventually, seconds, want};
 use tokio::runtime::{Builder, Runtime};
@@ -136,4 +136,42 @@ fn a_host_that_withholds_rules_delays_no_removal() {
     wait_for_no_finding(a, "rules-withheld", seconds(10));
     wait_for_no_finding(b, "rules-awaited", seconds(10));
     eventually(seconds(10), "the new peer is added", || web.ask(&new).map_err(|error| error.to_string()));
+}
+
+#[test]
+fn a_host_stops_waiting_for_the_rules_of_a_removed_host() {
+    let lab = Lab::new("rules-awaited");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let holder = withhold_rules(&lab, &lab.host("liar"), a);
+    b.wait_hosts(3);
+    b.stop_agent();
+    b.restart_agent();
+
+    drop(holder);
+    let awaited = wait_for_finding(b, ("rules-awaited", "gone for good"), seconds(30));
+    assert!(awaited.repair.as_ref().unwrap().only_if.is_some(), "{awaited:?}");
+
+    run_repair(&awaited, &[b]).ok();
+    wait_for_no_finding(b, "rules-awaited", seconds(10));
+    b.container("web").attach("shop", "web", &[]).ok();
+}
+
+#[test]
+fn an_unguarded_host_reports_that_it_enforces_nothing() {
+    let lab = Lab::new("rules-unguarded");
+    let [a] = &region(&lab, ["a"], "--rules enforce");
+    let [job, db] = ["job", "db"].map(|app| App::start(a, app, app, ""));
+
+    a.stop_agent();
+    a.set("unguarded", "true").restart_agent();
+    wait_for_finding(a, ("rules-not-enforced", "remove `unguarded`"), seconds(10));
+
+    a.stop_agent();
+    a.unset();
+    a.restart_agent();
+    wait_for_no_finding(a, "rules-not-enforced", seconds(10));
+    eventually(seconds(10), "the rules apply again", || {
+        let answer = job.ask(&db).map_err(|error| error.kind());
+        want(answer == Err(std::io::ErrorKind::ConnectionRefused), answer)
+    });
 }

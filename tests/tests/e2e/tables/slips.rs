@@ -1,6 +1,6 @@
 //! Rules that are valid, but probably not what their author meant.
 
-use tests::findings::break_and_undo;
+use tests::findings::{break_and_undo, wait_for_finding, wait_for_no_finding};
 use tests::{Lab, seconds};
 
 use super::shop::{App, apply, assert_refused, prints, region, warren};
@@ -57,6 +57,14 @@ fn random_ports_get_a_range_and_a_renamed_app_gets_a_finding() {
     let [job, successor] = ["job", "web-v2"].map(|app| App::start(a, app, app, ""));
     [&job, &successor].into_iter().for_each(|client| assert_refused(client.ask(&ftp)));
     prints(a, "rules suggest", "web-v2 ftp:3000");
+
+    // An app that is merely stopped is no reason to let another one in.
+    web.container.detach("shop").ok();
+    let stopped = wait_for_finding(a, ("rules-app-gone", "start web again"), seconds(10));
+    assert!(stopped.repair.is_none() && !stopped.message.contains("warren allow"), "{stopped:?}");
+    web.container.attach("shop", "web", &[]).ok();
+    wait_for_no_finding(a, "rules-app-gone", seconds(10));
+
     break_and_undo(
         a,
         ("rules-app-gone", "the closest name is web-v2"),
