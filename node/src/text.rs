@@ -12,6 +12,15 @@ use std::fmt::{Display, Write as _};
 
 use gossip::id::ProcessType;
 
+/// Makes one word of a command that is shown to users. Adds quotes only if a shell needs them.
+pub(crate) fn shell_word(text: &str) -> Cow<'_, str> {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
+    if is_plain && !text.is_empty() {
+        return text.into();
+    }
+    format!("'{}'", text.replace('\'', r"'\''")).into()
+}
+
 /// Returns `text` on one line, with control and direction characters escaped like `\u001b`. Text from other hosts,
 /// images and containers could otherwise control the terminal. The escapes use JSON syntax, so escaping a JSON string
 /// does not change its value.

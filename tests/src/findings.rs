@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use node::finding::{Finding, Severity};
+use serde_json::Value;
 
 use crate::cli::Outcome;
 use crate::host::Host;
@@ -12,6 +13,11 @@ use crate::wait::{eventually, want};
 #[track_caller]
 pub fn findings(host: &Host) -> Vec<Finding> {
     let status = host.api("GET", "/v1/status", "", b"").expect("the agent responds").json();
+    findings_in(&status)
+}
+
+#[track_caller]
+fn findings_in(status: &Value) -> Vec<Finding> {
     serde_json::from_value(status["findings"].clone()).expect("the status has findings")
 }
 
@@ -48,6 +54,34 @@ pub fn run_repair(finding: &Finding, hosts: &[&Host]) -> Outcome {
         panic!("the command is for an unexpected host: {finding:?}")
     };
     host.shell(&repair.command)
+}
+
+/// For machines and servers, which `run` a line in their own shell: waits for a finding, runs its command there, and waits
+/// until the finding has gone. Returns the command's outcome.
+#[track_caller]
+pub fn repair_in_shell(code: &str, timeout: Duration, run: impl Fn(&str) -> Outcome) -> Outcome {
+    let status = eventually(timeout, &format!("the status has {code}"), || {
+        let status = run("warren status -o json").json();
+        want(finding_in(&status, code).is_some(), &status).map(|()| status)
+    });
+    let finding = finding_in(&status, code).expect("the status has the finding");
+    let Some(repair) = &finding.repair else { panic!("the finding has no command: {finding:?}") };
+    assert!(finding.message.contains(&repair.command), "users are not shown the command: {finding:?}");
+    assert_eq!(status["host"], repair.host, "the command is for another host");
+
+    let outcome = run(&repair.command).ok().clone();
+    // Other subjects have commands of their own.
+    eventually(timeout, &format!("the status has no {code} for {}", finding.subject), || {
+        let left = findings_in(&run("warren status -o json").json());
+        want(left.iter().all(|of| of.code != code || of.subject != finding.subject), left)
+    });
+    outcome
+}
+
+/// The first finding with this code in the output of `warren status -o json`.
+#[track_caller]
+pub fn finding_in(status: &Value, code: &str) -> Option<Finding> {
+    findings_in(status).into_iter().find(|finding| finding.code == code)
 }
 
 /// Causes a fault, waits until the first of `hosts` reports it, runs the finding's command, and waits until the finding

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::ports::vxlan_rival;
 use crate::agent::Findings;
-use crate::config::Config;
+use crate::config::{Config, DEFAULT_PATH};
 use crate::finding::{Finding, Impact};
 use crate::host::allocation::Ledger;
 
@@ -25,13 +25,22 @@ pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<Engin
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }
         found.extend(missing_listen_addresses(&config));
-        if let Some(file) = config.changed_file() {
-            let what = format!("{} has changed since the agent started", file.display());
-            let fix = "apply it with `warren up`, or restart the agent";
-            found.push(Finding::warning("configuration-changed", file.display(), what, fix));
-        }
+        found.extend(changed_configuration(&config));
         found
     });
+}
+
+fn changed_configuration(config: &Config) -> Option<Finding> {
+    let file = config.changed_file()?;
+    let what = format!("{} has changed since the agent started", file.display());
+    // `warren up` does not know about another file, and would start a new region.
+    if file.as_os_str() != DEFAULT_PATH {
+        return Some(Finding::warning("configuration-changed", file.display(), what, "restart the agent"));
+    }
+
+    let fix = "apply it with `warren up`, or restart the agent";
+    let finding = Finding::warning("configuration-changed", file.display(), what, fix);
+    Some(finding.repaired_by(&config.host, "warren up").only_if("the change is intended"))
 }
 
 /// Addresses that the agent listens at although the host does not have them. The underlay's has a finding of its own.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gossip::id::NetworkId;
+use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::view::Host;
 use netplumb::netlink::default_address;
@@ -28,7 +28,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) ->
     findings.extend(full_conntrack(state));
     findings.extend(ignored_options(&state.journal));
     for entry in state.journal.live() {
-        findings.extend(unlisted_domains(entry));
+        findings.extend(unlisted_domains(entry, &state.here.host));
         findings.extend(too_many_names(entry));
     }
     findings.extend(too_many_stopped_services(state));
@@ -141,7 +141,7 @@ pub(crate) fn ignored_option(subject: &str, text: &str) -> Finding {
 }
 
 /// Names with dots whose domain the network does not list.
-fn unlisted_domains(entry: &Entry) -> Option<Finding> {
+fn unlisted_domains(entry: &Entry, here: &HostId) -> Option<Finding> {
     let names = entry.discovery.dotted_names.iter().filter(|name| !entry.claim.publishes(name));
     let (names, domains): (Vec<&str>, BTreeSet<&str>) =
         names.map(|name| (name.as_str(), name.likely_domain())).unzip();
@@ -150,8 +150,13 @@ fn unlisted_domains(entry: &Entry) -> Option<Finding> {
     }
     let options: Vec<String> = domains.iter().map(|domain| format!("--domain {domain}")).collect();
     let what = format!("other hosts cannot resolve {} of container {}", names.join(", "), entry.container);
-    let fix = format!("run `warren network update {} {}`", entry.network(), options.join(" "));
-    Some(Finding::warning("domain-unlisted", &entry.container, what, fix))
+    let command = format!("warren network update {} {}", entry.network(), options.join(" "));
+    // A container chooses its own names, and they would hide public ones on every host.
+    let condition = format!("containers may take names in {}", Vec::from_iter(domains).join(", "));
+    let fix = format!("if {condition}, run `{command}`");
+
+    let finding = Finding::warning("domain-unlisted", &entry.container, what, fix);
+    Some(finding.repaired_by(here, command).only_if(condition))
 }
 
 /// Names that do not fit into the member's record.
@@ -174,12 +179,20 @@ fn too_many_names(entry: &Entry) -> Option<Finding> {
 fn too_many_stopped_services(state: &AgentState) -> Option<Finding> {
     let published = state.view.hosts.get(&state.here.host)?.records.host.stopped_services.iter().count();
     let all = state.journal.host.inventories.stopped_services(state.journal.live()).iter().count();
+    if published >= all {
+        return None;
+    }
+
     let what = format!(
         "only {published} of this host's {all} stopped Compose services are published, so the names of the others \
          may resolve to another project's containers"
     );
-    let fix = "remove stopped containers with `docker container prune`";
-    (published < all).then(|| Finding::warning("services-too-many", &state.here.host, what, fix))
+    let command = "docker container prune -f";
+    let condition = "no stopped container on this host is needed";
+    let fix = format!("remove some of them, or, if {condition}, run `{command}`");
+
+    let finding = Finding::warning("services-too-many", &state.here.host, what, fix);
+    Some(finding.repaired_by(&state.here.host, command).only_if(condition))
 }
 
 fn only_drained(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
@@ -248,16 +261,26 @@ mod tests {
         let endpoint = Some(RuntimeEndpoint::Joined { id: "e".into() });
         let entry = Entry { endpoint, key_since_ms: 0, ..entry(1, MemberState::Joining) };
         let (mut journal, mut status) = (Journal::default(), KernelStatus::default());
-        journal.insert(entry.clone());
+        let member = entry.member.clone();
+        journal.insert(entry);
         assert_eq!(stuck_members(&journal, &status, 1_000), []);
         assert!(stuck_members(&journal, &status, 21_000)[0].what.contains("is running, but has not joined"));
-        status.failed.insert(entry.member, Error::failed("rules refused").hint("load nft_nat"));
+        status.failed.insert(member.clone(), Error::failed("rules refused").hint("load nft_nat"));
         assert!(stuck_members(&journal, &status, 1_000)[0].message.ends_with("rules refused; load nft_nat"));
+        assert_eq!(stuck_members(&journal, &status, 1_000)[0].code, "attach-stuck");
+
+        status.failed.clear();
+        journal.change(&member, |entry| entry.state = MemberState::Ready);
+        assert_eq!(stuck_members(&journal, &status, 21_000), []);
     }
 
     #[test]
     fn a_conntrack_table_is_reported_before_it_is_full() {
         assert_eq!(conntrack_limit("db", 899, 1000), None);
-        assert_eq!(conntrack_limit("db", 900, 1000).unwrap().subject, "db");
+
+        let finding = conntrack_limit("db", 900, 1000).unwrap();
+        assert_eq!(finding.code, "conntrack-full");
+        assert_eq!(finding.subject, "db");
+        assert_eq!(conntrack_limit("db", 900, 2000), None, "the limit was raised");
     }
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gossip::id::MemberId;
+use gossip::id::{HostId, MemberId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::agent::{Handle, Registry, TICK, interval};
 use crate::finding::Finding;
+use crate::text::shell_word;
 
 /// Twice the longest stop timeout that common orchestrators have by default.
 const STOP_MAX: Duration = Duration::from_secs(60);
@@ -22,18 +23,7 @@ pub(super) fn start(handle: &Handle, registry: &mut Registry) {
             .journal
             .live()
             .filter(|e| e.discovery.stopping && !e.discovery.drained && is_late(&e.member));
-        let finding = |container: &String| {
-            let what = format!(
-                "container {container} still runs long after its stop signal, and gets no new connections"
-            );
-            Finding::warning(
-                "stop-ignored",
-                container,
-                what,
-                format!("stop it, or run `warren drain --off {container}`"),
-            )
-        };
-        late.map(|entry| finding(&entry.container)).collect()
+        late.map(|entry| finding(&entry.container, &state.here.host)).collect()
     });
     registry.spawn(async move {
         let mut tick = interval(TICK);
@@ -51,4 +41,14 @@ pub(super) fn start(handle: &Handle, registry: &mut Registry) {
             });
         }
     });
+}
+
+fn finding(container: &str, here: &HostId) -> Finding {
+    let what =
+        format!("container {container} still runs long after its stop signal, and gets no new connections");
+    let command = format!("warren drain --off {}", shell_word(container));
+
+    Finding::warning("stop-ignored", container, what, format!("stop it, or run `{command}`"))
+        .repaired_by(here, command)
+        .only_if(format!("{container} is meant to keep running"))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::id::{IdOrName, NetworkId, Region};
+use gossip::id::{HostId, IdOrName, NetworkId, Region};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -33,6 +33,8 @@ pub(super) struct Placement {
     pub(super) networks: Vec<String>,
     /// How it gets into them if it is not.
     pub(super) fix: String,
+    /// The command in `fix` that replaces it, if this host can run that.
+    pub(super) command: Option<String>,
     /// What it asks for, but will not get.
     pub(super) warnings: Vec<Finding>,
 }
@@ -96,7 +98,9 @@ pub(super) async fn follow(
                 .filter_map(|entry| Some((entry.placement.as_ref().filter(|id| is_own(id))?, entry))),
         );
         known.0.retain(|id, _| members.iter().any(|(own, _)| *own == id));
-        let mut found = [report.findings.clone(), outsiders(&report, &journal, &api.config.region)].concat();
+        let mut found =
+            [report.findings.clone(), outsiders(&report, &journal, &api.config.region, &api.config.host)]
+                .concat();
         // The placements of one job have the same.
         let warnings = report.placements.iter().flatten().flat_map(|(_, placement)| &placement.warnings);
         found.extend(BTreeMap::from_iter(warnings.map(|of| (&of.what, of))).into_values().cloned());
@@ -145,27 +149,28 @@ fn unlisted(id: &PlacementId, entry: &Entry) -> Finding {
 }
 
 /// The findings for placements that run outside of a network that they have asked for.
-fn outsiders(report: &PlacementReport, journal: &Journal, region: &Region) -> Vec<Finding> {
-    let outside = |(id, Placement { name, state, networks, fix, .. }): (&PlacementId, &Placement)| {
-        // A plugin list without the key `orchestrator` has the allocation's id in the container's name.
-        let is_its = |e: &&Entry| {
-            e.placement.as_ref() == Some(id)
-                || matches!(id, PlacementId::Allocation(id) if e.container.contains(id))
+fn outsiders(report: &PlacementReport, journal: &Journal, region: &Region, here: &HostId) -> Vec<Finding> {
+    let outside =
+        |(id, Placement { name, state, networks, fix, command, .. }): (&PlacementId, &Placement)| {
+            // A plugin list without the key `orchestrator` has the allocation's id in the container's name.
+            let is_its = |e: &&Entry| {
+                e.placement.as_ref() == Some(id)
+                    || matches!(id, PlacementId::Allocation(id) if e.container.contains(id))
+            };
+            let is_in = |network: IdOrName<NetworkId>| {
+                journal.live().filter(is_its).any(|e| e.network == network.id(region))
+            };
+            let network = networks
+                .iter()
+                .find(|network| *state != PlacementState::Stopping && !network.parse().is_ok_and(is_in))?;
+
+            let what = format!("{name} runs outside of its network {network:.70}");
+            let finding = Finding::problem("network-not-joined", Impact::Containers, name, what, fix);
+            Some(match command {
+                Some(command) => finding.repaired_by(here, command).only_if(format!("{name} may be stopped")),
+                None => finding,
+            })
         };
-        let is_in = |network: IdOrName<NetworkId>| {
-            journal.live().filter(is_its).any(|e| e.network == network.id(region))
-        };
-        let network = networks
-            .iter()
-            .find(|network| *state != PlacementState::Stopping && !network.parse().is_ok_and(is_in))?;
-        Some(Finding::problem(
-            "network-not-joined",
-            Impact::Containers,
-            name,
-            format!("{name} runs outside of its network {network:.70}"),
-            fix,
-        ))
-    };
     report.placements.iter().flatten().filter_map(outside).collect()
 }
 
@@ -184,6 +189,7 @@ mod tests {
                 state: Unready,
                 networks: Vec::new(),
                 fix: String::new(),
+                command: None,
                 warnings: Vec::new(),
             };
             let [empty, listed] = [[].into(), [(id.clone(), placement)].into()]

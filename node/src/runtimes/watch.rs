@@ -178,7 +178,7 @@ impl Watcher {
 
     /// Passes the inventory and the findings to the agent.
     async fn report(&self, journal: &Journal) -> Result<(), Error> {
-        let mut findings = self.survey.findings(journal, self.runtime.is_docker);
+        let mut findings = self.survey.findings(journal, self.runtime.is_docker, &self.api.config.host);
         // Give the first two retries a chance: Docker does not describe a container until it has started.
         let lasting =
             self.failed.iter().filter(|(_, of)| of.next.is_none() || of.pause > 2 * RETRY_DELAYS[0]);

@@ -85,20 +85,24 @@ pub(super) async fn keep(api: &ApiState) {
     api.agent.findings.add(move |_, _| Vec::from_iter(failed.borrow().clone()));
     loop {
         let config = api.config.clone();
-        let Ok(updated) = tokio::task::spawn_blocking(move || update(&config)).await else { return };
-        failure.send_replace(updated.err().map(|error| {
-            let what = format!("new pods run outside of their networks: {error:#}");
-            Finding::problem(
-                "plugin-list-unusable",
-                Impact::NewContainers,
-                &api.config.host,
-                what,
-                "Run `warren up` to set up the node again",
-            )
-        }));
+        let updating =
+            tokio::task::spawn_blocking(move || update(&config).err().map(|error| finding(&config, &error)));
+        let Ok(found) = updating.await else { return };
+        failure.send_replace(found);
         if api.config.kubernetes.networks.is_empty() && failure.borrow().is_none() {
             return;
         }
         tokio::time::sleep(INTERVAL).await;
     }
+}
+
+fn finding(config: &Config, error: &anyhow::Error) -> Finding {
+    let what = format!("new pods run outside of their networks: {error:#}");
+    let fix = "Run `warren up` to set up the node again";
+    let finding = Finding::problem("plugin-list-unusable", Impact::NewContainers, &config.host, what, fix);
+
+    // A fault in the cluster's own list needs a person first.
+    let lacks_only_plugin =
+        find(&config.kubernetes).is_ok_and(|(_, plugins)| plugins.iter().any(|plugin| !plugin.exists()));
+    if lacks_only_plugin { finding.repaired_by(&config.host, "warren up") } else { finding }
 }

@@ -160,7 +160,9 @@ impl Pod {
             )
         };
         (!name.is_empty()).then(|| {
-            (self.id(), Placement { name: format!("pod {namespace}/{name}"), state, networks, fix, warnings })
+            let name = format!("pod {namespace}/{name}");
+            // A node need not have kubectl, or access for it.
+            (self.id(), Placement { name, state, networks, fix, command: None, warnings })
         })
     }
 }

@@ -9,6 +9,7 @@ use serde::de::IgnoredAny;
 use crate::finding::Finding;
 use crate::runtimes::orchestrator_api::or_empty;
 use crate::runtimes::placements::{Placement, PlacementState};
+use crate::text::shell_word;
 
 /// The events with which a task that is still called running begins to end.
 const ENDING: [&str; 4] = ["Killing", "Restart Signaled", "Waiting for shutdown delay", "Terminated"];
@@ -140,12 +141,14 @@ impl NomadAllocation {
     }
 
     pub(super) fn placement(&self, network: &str, checks: &NomadChecks, name_server: Ipv4Addr) -> Placement {
+        let command = format!("nomad alloc stop -namespace {} {:.8}", shell_word(&self.namespace), self.id);
         Placement {
             name: format!("allocation {:.8} ({})", self.id, self.name),
             state: self.state(checks),
             networks: Vec::from_iter(self.is_running().then(|| network.to_owned())),
             warnings: self.warnings(name_server).collect(),
-            fix: format!("replace it with `nomad alloc stop -namespace {} {:.8}`", self.namespace, self.id),
+            fix: format!("replace it with `{command}`"),
+            command: Some(command),
         }
     }
 
@@ -213,6 +216,21 @@ mod tests {
             *changed.pointer_mut(place).unwrap() = value;
             let checks = NomadChecks::deserialize(&changed["checks"]).unwrap();
             assert_eq!(NomadAllocation::deserialize(&changed).unwrap().state(&checks), expected, "{place}");
+        }
+    }
+
+    #[test]
+    fn checks_are_reported_until_nomad_provides_them() {
+        for (provider, expected) in [("consul", vec!["checks-in-consul"]), ("nomad", vec![])] {
+            let group = json!({ "Name": "web", "Services": [{ "Provider": provider, "Checks": [{}] }] });
+            let running = json!({
+                "TaskGroup": "web", "DesiredStatus": "run", "ClientStatus": "running",
+                "Job": { "TaskGroups": [group] },
+            });
+
+            let allocation = NomadAllocation::deserialize(&running).unwrap();
+            let warnings = allocation.warnings(Ipv4Addr::LOCALHOST);
+            assert_eq!(Vec::from_iter(warnings.map(|warning| warning.code)), expected);
         }
     }
 }

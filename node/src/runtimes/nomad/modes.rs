@@ -169,16 +169,10 @@ pub(super) fn findings(config: &Config, node: &Value, networks: &BTreeMap<String
     let install =
         format!("install the CNI plugins, 1.3.0 or newer, in {}, and reload Nomad", cni_bin_dir.display());
     let lacks = |plugin: &&str| outside::find_plugin(cni_bin_dir.as_os_str(), plugin).is_none();
-    let missing = outside::PLUGINS.into_iter().find(lacks).map(|plugin| (plugin, install.as_str()));
-    if let Some((plugin, fix)) =
-        missing.or((!cni_bin_dir.join("warren").exists()).then_some(("warren", "run `warren up`")))
-    {
-        findings.push(Finding::warning(
-            "cni-plugin-missing",
-            plugin,
-            format!("allocations cannot join a network without the CNI plugin {plugin}"),
-            fix,
-        ));
+    if let Some(plugin) = outside::PLUGINS.into_iter().find(lacks) {
+        findings.push(missing_plugin(plugin, &install));
+    } else if !cni_bin_dir.join("warren").exists() {
+        findings.push(missing_plugin("warren", "run `warren up`").repaired_by(&config.host, "warren up"));
     }
     let version = node["Attributes"]["plugins.cni.version.bridge"].as_str().unwrap_or_default();
     if version.trim_start_matches('v').split('.').map_while(|part| part.parse::<u32>().ok()).lt([1, 3]) {
@@ -187,4 +181,9 @@ pub(super) fn findings(config: &Config, node: &Value, networks: &BTreeMap<String
         findings.push(Finding::warning("nomad-bridge-old", &config.host, what, install));
     }
     findings
+}
+
+fn missing_plugin(plugin: &str, fix: &str) -> Finding {
+    let what = format!("allocations cannot join a network without the CNI plugin {plugin}");
+    Finding::warning("cni-plugin-missing", plugin, what, fix)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use gossip::id::{IdOrName, NetworkId, Region};
+use gossip::id::{HostId, IdOrName, NetworkId, Region};
 
 use super::member::NETWORK;
 use crate::finding::{Finding, Impact};
@@ -11,7 +11,7 @@ use crate::host::model::{Entry, Inventory, Journal, RuntimeLabels};
 use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
-use crate::text::count;
+use crate::text::{count, shell_word};
 
 /// The containers of a runtime, running or not, and its networks that warren drives.
 #[derive(Default)]
@@ -64,7 +64,7 @@ impl Survey {
     }
 
     /// Only Docker refers to a network by its id, and has these options.
-    pub(super) fn findings(&self, journal: &Journal, is_docker: bool) -> Vec<Finding> {
+    pub(super) fn findings(&self, journal: &Journal, is_docker: bool, here: &HostId) -> Vec<Finding> {
         let mut findings = Vec::new();
         let surveyed = self.containers.values();
         findings.extend(surveyed.filter_map(|surveyed| self.unknown_image(surveyed)));
@@ -74,7 +74,7 @@ impl Survey {
                 labels::unknown(name, &running.own_labels()).iter().map(|text| ignored_option(name, text)),
             );
         }
-        findings.extend(self.not_started(if is_docker { "docker" } else { "podman" }));
+        findings.extend(self.not_started(if is_docker { "docker" } else { "podman" }, here));
         if !is_docker {
             return findings;
         }
@@ -85,11 +85,11 @@ impl Survey {
         for surveyed in self.containers.values() {
             for (network, private, settings) in self.endpoints(&surveyed.container) {
                 if !settings.network.is_empty() && settings.network != network.id {
-                    findings.push(stranded(surveyed, &network.name, settings));
+                    findings.push(stranded(surveyed, &network.name, settings, here));
                 }
                 let mut moved = journal.live().filter(|e| !e.is_awaiting_runtime());
                 let Some(entry) = moved.find(|e| e.endpoint_id() == Some(&settings.endpoint)) else {
-                    findings.extend(detached(&surveyed.container, private, settings, journal));
+                    findings.extend(detached(&surveyed.container, private, settings, journal, here));
                     continue;
                 };
                 let of_options = options::of_endpoint(settings, &entry.ifname, |name| self.has(name));
@@ -106,7 +106,7 @@ impl Survey {
 
     /// Containers that should be running, but whose start has failed at warren's driver. A restart policy does not repeat
     /// a failed start.
-    fn not_started(&self, tool: &str) -> Option<Finding> {
+    fn not_started(&self, tool: &str, here: &HostId) -> Option<Finding> {
         let mut names = Vec::new();
         for Surveyed { container, .. } in self.containers.values() {
             // Docker puts "remote:" before a driver's error, and names a driver that it cannot reach.
@@ -123,8 +123,10 @@ impl Survey {
             "{tool} could not start {} in a private network, and will not try again",
             count(names.len(), "container")
         );
-        let fix = format!("run `{tool} start {}`", names.join(" "));
-        Some(Finding::warning("containers-not-started", names.first()?, what, fix))
+        let command = format!("{tool} start {}", names.join(" "));
+        let finding =
+            Finding::warning("containers-not-started", names.first()?, what, format!("run `{command}`"));
+        Some(finding.repaired_by(here, command))
     }
 
     /// A container's networks that warren drives.
@@ -185,6 +187,7 @@ fn detached(
     network: &IdOrName<NetworkId>,
     settings: &EndpointSettings,
     journal: &Journal,
+    here: &HostId,
 ) -> Option<Finding> {
     let name = container.name();
     let is_its = |e: &Entry| {
@@ -194,30 +197,42 @@ fn detached(
         return None;
     }
     let what = format!("container {name} is running, but was detached from {network}");
-    Some(Finding::warning("container-detached", name, what, format!("run `docker restart {name}`")))
+    let command = format!("docker restart {name}");
+    // Somebody may have detached it on purpose.
+    let condition = format!("{name} belongs in {network}");
+
+    let finding =
+        Finding::warning("container-detached", name, what, format!("if {condition}, run `{command}`"));
+    Some(finding.repaired_by(here, command).only_if(condition))
 }
 
 /// The problem of a stopped container that refers to an earlier network of the same name.
-fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings) -> Finding {
+fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings, here: &HostId) -> Finding {
     let name = surveyed.container.name();
-    let repair = match labels::compose_service(&surveyed.own_labels()) {
-        Some((project, service)) => {
-            format!(
-                "in its project's directory, run `docker compose -p {project} up -d --force-recreate {service}`"
-            )
-        }
-        None => {
-            let aliases =
-                chosen_aliases(&surveyed.container, &settings.aliases).map(|a| format!("--alias {a} "));
-            let address = settings.addresses["IPv4Address"].as_str().filter(|address| !address.is_empty());
-            let options: String = aliases.chain(address.map(|address| format!("--ip {address} "))).collect();
-            format!(
-                "run `docker network disconnect -f {network} {name} && docker network connect {options}{network} {name}`"
-            )
-        }
-    };
     let what = format!(
         "container {name} cannot start, because the Docker network {network} was pruned while it was stopped"
     );
-    Finding::problem("container-stranded", Impact::Containers, name, what, repair)
+
+    // Compose needs the project's files and environment, so its command is not the whole repair.
+    if let Some((project, service)) = labels::compose_service(&surveyed.own_labels()) {
+        let fix = format!(
+            "in its project's directory, run `docker compose -p {} up -d --force-recreate {}`",
+            shell_word(project),
+            shell_word(service)
+        );
+        return Finding::problem("container-stranded", Impact::Containers, name, what, fix);
+    }
+
+    let aliases = chosen_aliases(&surveyed.container, &settings.aliases)
+        .map(|alias| format!("--alias {} ", shell_word(alias)));
+    let address = settings.addresses["IPv4Address"].as_str().filter(|address| !address.is_empty());
+    let options: String =
+        aliases.chain(address.map(|address| format!("--ip {} ", shell_word(address)))).collect();
+    let network = shell_word(network);
+    let command = format!(
+        "docker network disconnect -f {network} {name} && docker network connect {options}{network} {name}"
+    );
+
+    Finding::problem("container-stranded", Impact::Containers, name, what, format!("run `{command}`"))
+        .repaired_by(here, command)
 }

@@ -155,7 +155,8 @@ fn the_cluster_survives_whatever_happens_to_warren() {
     b.sh("rm /opt/cni/bin/warren");
     b.reports("plugin-list-unusable", "/opt/cni/bin/warren is missing");
     starts_and_ends("without-plugin");
-    b.sh("warren up; mv /var/lib/kubelet/kubeconfig.pem /tmp; systemctl restart warren");
+    b.repair("plugin-list-unusable");
+    b.sh("mv /var/lib/kubelet/kubeconfig.pem /tmp; systemctl restart warren");
     b.reports("kubernetes-unreachable", "kubeconfig.pem");
     a.serves("stays", 1);
     cluster::give_access(a, b, "/var/lib/kubelet/kubeconfig", "/O=system:nodes/CN=system:node:node-2");

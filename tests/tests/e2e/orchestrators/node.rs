@@ -7,6 +7,7 @@ use std::{env, fs};
 
 use tests::cli::Outcome;
 use tests::docker::image_of;
+use tests::findings::repair_in_shell;
 use tests::guide::{self, Step};
 use tests::load::Load;
 use tests::machine::{Init, Machine};
@@ -111,6 +112,12 @@ impl Node {
     #[track_caller]
     pub fn reports(&self, code: &str, words: &str) {
         self.until(&format!("warren status | grep -F '[{code}]'"), words);
+    }
+
+    /// Runs the command of a finding, and waits until the finding has gone.
+    #[track_caller]
+    pub fn repair(&self, code: &str) {
+        repair_in_shell(code, seconds(90), |line| self.try_sh(line));
     }
 
     #[track_caller]

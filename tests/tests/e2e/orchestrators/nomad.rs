@@ -207,6 +207,9 @@ fn allocations_survive_restarts_of_everything() {
 
     b.sh("systemctl restart lab-docker");
     b.reports("network-not-joined", &format!("nomad alloc stop -namespace default {before:.8}"));
+    b.repair("network-not-joined");
+    b.sh("rm /opt/cni/bin/warren");
+    b.repair("cni-plugin-missing");
     b.sh("cp /lab/cni/bridge /opt/cni/bin; rm /opt/cni/bin/ptp; systemctl kill --kill-who=main -s HUP lab-nomad");
     b.reports("nomad-bridge-old", "1.3.0");
     b.reports("cni-plugin-missing", "ptp");

@@ -1,6 +1,7 @@
 //! `warren up` and the command that it prints, on the networks that rented hosts have. The set-ups are those of
 //! `docs/guides/anywhere.md`.
 
+use tests::findings::{finding_in, repair_in_shell};
 use tests::machine::{Foreground, Init, Machine, WARREN};
 use tests::topology::{Nat, Switch, deny_by_default, router};
 use tests::wait::{patience, timed};
@@ -270,10 +271,12 @@ fn another_vxlan_port() {
     b.warren("up").ok();
     a.run("sed -i s/4790/4791/ /etc/warren/agent.toml").ok();
     assert!(a.warren("status").stdout.contains("agent.toml has changed"));
-    let applied = a.warren("up");
+    let applied = repair_in_shell("configuration-changed", seconds(10), |line| a.run(line));
     assert!(applied.ok().stderr.contains("UDP 4791 for VXLAN, but host-b uses 4790"), "{applied:?}");
     assert!(b.warren("doctor").stdout.contains("UDP 4790 for VXLAN, but host-a uses 4791"));
+    assert_eq!(finding_in(&b.status(), "vxlan-ports-differ").unwrap().subject, "host-a");
     b.warren("up --vxlan-port 4791").ok();
+    assert_eq!(finding_in(&b.status(), "vxlan-ports-differ"), None);
     [&a, &b].iter().for_each(|machine| deny_by_default(&machine.netns(), &[7946, 4791]));
     a.reaches("one", &other);
 }

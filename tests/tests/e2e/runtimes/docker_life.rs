@@ -9,6 +9,7 @@ use super::shop::{self, Shop, compose_file, resolve, resolves, words};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tests::docker::{self, Docker, IMAGE};
+use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
 use tests::traffic::Echo;
 use tests::{Lab, eventually, http, seconds, want};
 
@@ -133,7 +134,13 @@ fn a_container_whose_image_is_gone_restarts_with_its_name() {
     shop.host.restart_agent();
     crash(&shop.docker, "built");
     resolves(shop.client.netns(), false, "web", &[shop.address("built")]);
-    shop.reports("problems", "the label warren.app of container built is ignored");
+    let ignored = ("image-unknown", "the label warren.app of container built is ignored");
+    wait_for_finding(&shop.host, ignored, seconds(15));
+
+    shop.run("rm -f built").ok();
+    shop.docker.compose(&dir, &words("up -d")).ok();
+    resolves(shop.client.netns(), false, "api", &[shop.address("built")]);
+    wait_for_no_finding(&shop.host, "image-unknown", seconds(15));
 }
 
 #[test]
@@ -202,21 +209,23 @@ fn a_pruned_network_is_back_at_once_and_status_says_how_to_start_stranded_contai
     }
     assert_eq!(shop.run("ps -aq").stdout, "");
     shop.docker.compose(&dir, &words("up -d")).ok();
-    let address: Ipv4Addr = shop.start_container("single", "--network-alias solo");
+    let address: Ipv4Addr = shop.start_container("single", "--network-alias solo --network-alias it's;$odd");
     shop.run("stop single composed").ok();
     shop.run("network prune -f").ok();
-    for container in ["single", "composed"] {
-        let problem = shop.reports("problems", &format!("container {container} cannot start"));
-        assert_ne!(shop.run(&format!("start {container}")).code, 0);
-        for command in problem.split('`').nth(1).unwrap().split(" && ") {
-            match command.strip_prefix("docker compose ") {
-                Some(line) => shop.docker.compose(&dir, &words(line)),
-                None => shop.run(command.strip_prefix("docker ").unwrap()),
-            }
-            .ok();
-        }
-        shop.run(&format!("start {container}")).ok();
-    }
+
+    let single =
+        wait_for_finding(&shop.host, ("container-stranded", "container single cannot start"), seconds(15));
+    assert_ne!(shop.run("start single").code, 0);
+    run_repair(&single, &[&shop.host]).ok();
+    shop.run("start single").ok();
+    assert!(shop.docker.inspect("single")["NetworkSettings"].to_string().contains("it's;$odd"));
+
+    let composed = shop.reports("problems", "container composed cannot start");
+    assert_ne!(shop.run("start composed").code, 0);
+    let line = composed.split('`').nth(1).unwrap().strip_prefix("docker compose ").unwrap();
+    shop.docker.compose(&dir, &words(line)).ok();
+    shop.run("start composed").ok();
+
     resolves(shop.client.netns(), false, "solo", &[address]);
     resolves(shop.client.netns(), false, "web", &[shop.address("composed")]);
     shop.reports_no("problems");

@@ -2,6 +2,7 @@
 
 use super::shop::{Shop, compose_file, resolves, words};
 use tests::docker::IMAGE;
+use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
 use tests::traffic::Echo;
 use tests::{Lab, eventually, seconds, want};
 
@@ -52,6 +53,11 @@ fn names_with_dots_resolve_on_every_host_in_the_domains_of_the_network() {
         assert!(refused.code != 0 && refused.stderr.contains(says), "{refused:?}");
     }
     shop.host.warren(&words("network update shop --domain a..b")).refused(2, &["domain name", "a..b"]);
+
+    let unlisted = wait_for_finding(&shop.host, ("domain-unlisted", "kafka1.example.lan"), seconds(15));
+    run_repair(&unlisted, &[&shop.host]).ok();
+    wait_for_no_finding(&shop.host, "domain-unlisted", seconds(15));
+    resolves(shop.client.netns(), false, "kafka1.example.lan", &[address]);
 }
 
 #[test]
@@ -165,7 +171,12 @@ fn options_that_cannot_work_are_refused_or_reported() {
     shop.run("stop misspelt").ok();
     let aliases: String = (0..40).map(|n| format!("--network-alias a-rather-long-alias-{n} ")).collect();
     shop.start_container("famous", &aliases);
-    shop.reports("warnings", "container famous has too many names");
+    wait_for_finding(&shop.host, ("names-too-many", "container famous has too many names"), seconds(15));
+    shop.run("network disconnect shop famous").ok();
+    shop.run("network connect --alias short shop famous").ok();
+    resolves(shop.client.netns(), false, "short", &[shop.address("famous")]);
+    wait_for_no_finding(&shop.host, "names-too-many", seconds(15));
+
     let options = "--opt com.docker.network.driver.mtu=1200 --opt com.docker.network.bridge.enable_icc=false \
                    --subnet 10.99.0.0/24 --gateway 10.99.0.1 --aux-address printer=10.99.0.5";
     shop.docker.network("tuned", tests::ids::PN, &words(options));

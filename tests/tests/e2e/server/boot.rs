@@ -3,9 +3,10 @@
 use std::net::Ipv4Addr;
 
 use tests::breakage::{Breakage, SPARE};
+use tests::findings::repair_in_shell;
 use tests::{Lab, eventually, seconds, want};
 
-use super::{assert_cause_is_shown, follow, join, lone_host, promptly, running, status_with, with_binary};
+use super::{assert_cause_is_shown, join, lone_host, promptly, running, status_with, with_binary};
 
 /// k3s 6265, tailscale 5658: no route at boot. k3s 9879: another address after a boot. tailscale 3932: a slow stop without a
 /// network.
@@ -63,8 +64,8 @@ fn docker_works_while_the_agent_cannot_start() {
 
         // The agent returns without a command.
         breakage.repair(&server);
-        let status = status_with(&server, "[containers-not-started]");
-        follow(&server, &status, "will not try again");
+        status_with(&server, "[containers-not-started]");
+        repair_in_shell("containers-not-started", seconds(60), |line| server.run(line));
         server.reaches("web", "web");
         status_with(&server, "Nothing to do");
     }

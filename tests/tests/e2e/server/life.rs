@@ -12,6 +12,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tests::breakage::Breakage;
+use tests::findings::repair_in_shell;
 use tests::rack::{Firewall, Server};
 use tests::seeds::seeds;
 use tests::wait::timed;
@@ -204,11 +205,7 @@ impl Life {
         // After several restarts in a minute, the status first says that the agent waits with its join.
         status_with(&self.server, "state      ready");
         if running(&self.server).len() < 3 {
-            follow(
-                &self.server,
-                &status_with(&self.server, "[containers-not-started]"),
-                "will not try again",
-            );
+            repair_in_shell("containers-not-started", seconds(60), |line| self.server.run(line));
         }
         self.condition = Condition::Working;
     }

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use tests::docker::IMAGE;
-use tests::findings::wait_for_finding;
+use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
 use tests::servers::{ServerFiles, ServerKind};
 use tests::{Lab, eventually, seconds, want};
 
@@ -76,9 +76,10 @@ fn starting_and_stopping_containers_get_no_connections() {
     // Neither its stop timeout nor a restart of the agent gives it connections again.
     shop.host.kill_agent();
     shop.host.restart_agent();
-    wait_for_finding(&shop.host, ("stop-ignored", "container two"), seconds(90));
+    let ignored = wait_for_finding(&shop.host, ("stop-ignored", "container two"), seconds(90));
     leads_to(&[one]);
-    warren(&shop.host, "drain --off two").ok();
+    run_repair(&ignored, &[&shop.host]).ok();
+    wait_for_no_finding(&shop.host, "stop-ignored", seconds(10));
     leads_to(&[one, two]);
 
     let socket = shop.docker.socket().display().to_string();
