@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::id::NetworkId;
+use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use tokio::sync::watch;
@@ -20,6 +20,13 @@ use crate::host::projection;
 /// Listing a container's sockets scans those of the whole host. A pause after each round keeps that cheap on a full host.
 const PAUSE_FACTOR: u32 = 50;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// A member whose connections the kernel could not abort.
+#[derive(Clone)]
+struct FailedAbort {
+    member: MemberId,
+    finding: Finding,
+}
 
 /// What a view says about the addresses of a network.
 #[derive(Default)]
@@ -72,16 +79,17 @@ impl KnownAddresses {
 }
 
 pub(super) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
-    let (failure, failed) = watch::channel(None::<Finding>);
+    let (failure, failed) = watch::channel(None::<FailedAbort>);
     registry.findings.add(move |state, _| {
-        Vec::from_iter(
-            failed.borrow().clone().filter(|of| state.journal.live().any(|e| e.container == of.subject)),
-        )
+        // A restarted container has the same name, but is another member.
+        let current =
+            failed.borrow().clone().filter(|of| state.journal.live().any(|e| e.member == of.member));
+        Vec::from_iter(current.map(|of| of.finding))
     });
     registry.spawn(follow(handle.clone(), kernel.clone(), failure));
 }
 
-async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sender<Option<Finding>>) {
+async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sender<Option<FailedAbort>>) {
     let (mut tick, mut seen, mut before) = (interval(TICK), std::sync::Weak::new(), BTreeMap::new());
     loop {
         tick.tick().await;
@@ -113,7 +121,10 @@ async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sende
                     KnownAddresses::of(&handle.snapshot()).remove(&entry.network).unwrap_or_default();
                 peers.retain(|peer| latest.is_gone(entry, *peer));
                 let result = kernel.abort_connections(&entry.netns, &peers).await;
-                failure.send_replace(result.err().map(|error| finding(entry, &error)));
+                failure.send_replace(result.err().map(|error| FailedAbort {
+                    member: entry.member.clone(),
+                    finding: finding(entry, &error),
+                }));
             }
         }
         before = now;
