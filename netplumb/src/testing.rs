@@ -45,6 +45,7 @@ struct MemoryHost {
     occupied_vnis: BTreeSet<(u32, u16)>,
     fault: Option<Fault>,
     applied: usize,
+    lacks_socket_support: bool,
 }
 
 impl std::fmt::Debug for MemoryHost {
@@ -166,6 +167,11 @@ impl MemoryKernel {
         self.host().fault = Some(Box::new(fault));
     }
 
+    /// Sets whether [`Kernel::listeners`] and [`Kernel::abort_connections`] work. Both need optional parts of the kernel.
+    pub fn set_socket_support(&self, is_supported: bool) {
+        self.host().lacks_socket_support = !is_supported;
+    }
+
     /// Undoes [`MemoryKernel::set_fault`].
     pub fn clear_fault(&self) {
         self.host().fault = None;
@@ -179,6 +185,13 @@ impl MemoryKernel {
     /// Number of ops that succeeded.
     pub fn applied(&self) -> usize {
         self.host().applied
+    }
+
+    fn check_socket_support(&self, what: &str) -> Result<(), Error> {
+        if self.host().lacks_socket_support {
+            return Err(Error::NotPermitted { what: what.to_owned() });
+        }
+        Ok(())
     }
 
     fn host(&self) -> MutexGuard<'_, MemoryHost> {
@@ -356,6 +369,7 @@ impl Kernel for MemoryKernel {
     }
 
     async fn listeners(&self, netns: &NetnsRef) -> Result<BTreeSet<Listener>, Error> {
+        self.check_socket_support("list sockets")?;
         self.with_sockets(netns, |sockets| sockets.listeners.clone())
     }
 
@@ -368,6 +382,7 @@ impl Kernel for MemoryKernel {
     }
 
     async fn abort_connections(&self, netns: &NetnsRef, peers: &BTreeSet<IpAddr>) -> Result<(), Error> {
+        self.check_socket_support("abort connections")?;
         self.with_sockets(netns, |sockets| sockets.peers.retain(|peer| !peers.contains(peer)))
     }
 

@@ -2,6 +2,8 @@
 
 mod assembly;
 pub(crate) mod engine;
+#[cfg(test)]
+mod finding_tests;
 mod findings;
 #[cfg(test)]
 pub(crate) mod fixtures;

@@ -2,10 +2,12 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use gossip::id::{AppId, NetworkId};
 use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
+use tokio::time::{Instant, sleep};
 
 use super::{Agent, Environment, start};
 use crate::config::Config;
@@ -42,10 +44,22 @@ pub(crate) async fn agent_with<S: Store + Clone>(
     store: S,
     clock: impl Fn() -> u64 + Send + Sync + 'static,
 ) -> Agent<MemoryKernel, S> {
+    let wire = Arc::new(network.wire(&config.region, &config.host, config.gossip.advertise));
+    agent_on(wire, config, kernel, store, clock).await
+}
+
+/// An agent with this transport.
+pub(crate) async fn agent_on<S: Store + Clone>(
+    transport: impl gossip::Wire + Clone,
+    config: Config,
+    kernel: &MemoryKernel,
+    store: S,
+    clock: impl Fn() -> u64 + Send + Sync + 'static,
+) -> Agent<MemoryKernel, S> {
     let seams = Environment {
         links: None,
         identity: gossip::testing::identity(&config.region, &config.host),
-        transport: Arc::new(network.wire(&config.region, &config.host, config.gossip.advertise)),
+        transport,
         kernel: kernel.clone(),
         store,
         clock: Arc::new(clock),
@@ -68,4 +82,28 @@ pub(crate) fn call(kernel: &MemoryKernel, network: NetworkId, container: &str) -
 pub(crate) fn config(host: u8, number: u8) -> Config {
     let host = format!("host-{host}").parse().unwrap();
     Config::in_memory("r".parse().unwrap(), host, address(number), vec![address(1).to_string()])
+}
+
+/// Waits until the agent has a finding with this code.
+pub(crate) async fn reports<S>(agent: &Agent<MemoryKernel, S>, code: &str) {
+    wait_for_code(agent, code, true).await;
+}
+
+/// Waits until the agent has no finding with this code.
+pub(crate) async fn reports_no<S>(agent: &Agent<MemoryKernel, S>, code: &str) {
+    wait_for_code(agent, code, false).await;
+}
+
+async fn wait_for_code<S>(agent: &Agent<MemoryKernel, S>, code: &str, is_expected: bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let state = agent.handle.snapshot();
+        let all = agent.findings.collect(&state, &state.ledger());
+        if all.iter().any(|finding| finding.code == code) == is_expected {
+            return;
+        }
+
+        assert!(Instant::now() < deadline, "{code} is expected: {is_expected}; found: {all:?}");
+        sleep(Duration::from_millis(50)).await;
+    }
 }

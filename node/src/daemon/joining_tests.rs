@@ -23,6 +23,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::fixtures::{reports, reports_no};
 use super::{Agent, Environment, start};
 use crate::agent::AgentState;
 use crate::certificates::CertificateRequest;
@@ -31,6 +32,7 @@ use crate::certificates::{self, Certificates};
 use crate::config::{Config, Tls};
 use crate::dns::NoDnsSockets;
 use crate::error::ErrorKind;
+use crate::host::policy::{Policy, PolicyEdit, RuleMode};
 use crate::region::answer_joining_hosts;
 use crate::store::MemoryStore;
 
@@ -306,6 +308,45 @@ async fn a_key_can_be_taken_offline_and_brought_back_while_the_agent_runs() {
     assert_eq!(refusal, JoinRefused::NoIssuer { issuer: id("a"), others: Vec::new() });
     fs::write(first.issuer_key(), ca.key().to_pem()).unwrap();
     join(&token, "c", &SigningKey::generate()).await.unwrap();
+}
+
+/// Gives a host rules for `shop` whose signer is no authority of the region, and waits until both hosts report them.
+async fn orphan_rules(holder: &Host, other: &Host) {
+    let new = Policy::new(&"r".parse().unwrap(), &"shop".parse().unwrap());
+    let (policy, _) = new.edited(&enforcing(), 1, 1);
+    let signed = Signed::new(&policy, &SigningKey::generate());
+    let trust = holder.certificates.identity.trust.current();
+    holder
+        .agent
+        .handle
+        .change(move |local| local.journal_mut().add_rules(signed, policy, &trust))
+        .await
+        .unwrap();
+
+    reports(&holder.agent, "rules-orphaned").await;
+    reports(&other.agent, "rules-unverified").await;
+}
+
+fn enforcing() -> PolicyEdit {
+    PolicyEdit { mode: Some(RuleMode::Enforce), ..PolicyEdit::default() }
+}
+
+#[tokio::test]
+async fn the_rules_of_a_former_issuer_are_reported_until_they_are_signed_or_set_again() {
+    for copies_key in [true, false] {
+        let ca = create_ca();
+        let issuer = Host::start(&ca, ("a", 201), &[]).await;
+        let holder = Host::start(&ca, ("b", 202), &[&issuer]).await;
+        orphan_rules(&holder, &issuer).await;
+
+        if copies_key {
+            fs::copy(issuer.issuer_key(), holder.issuer_key()).unwrap();
+        } else {
+            issuer.agent.rules.edit("shop".parse().unwrap(), enforcing(), ca.key().clone()).await.unwrap();
+        }
+        reports_no(&holder.agent, "rules-orphaned").await;
+        reports_no(&issuer.agent, "rules-unverified").await;
+    }
 }
 
 #[tokio::test]

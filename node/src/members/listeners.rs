@@ -96,7 +96,9 @@ async fn wait_for_listener<K: Kernel>(
     if kernel.netns_exists(&entry.netns, entry.inode).await {
         failure.send_replace(result.err().map(|error| {
             let what = format!("new containers get connections before they listen: {error}");
-            Finding::warning("listeners-unknown", &handle.host, what, "load the kernel module tcp_diag")
+            let fix =
+                "load the kernel module tcp_diag; the agent checks again when the next container starts";
+            Finding::warning("listeners-unknown", &handle.host, what, fix)
         }));
     }
     let _ = handle.change(move |local| local.journal_mut().set_silent(&entry.member, false)).await;

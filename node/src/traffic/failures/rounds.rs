@@ -14,6 +14,7 @@ use super::sightings::{ConnectionReading, Sightings};
 use super::streaks::{PAUSE_MAX, Streaks};
 use crate::agent::AgentState;
 use crate::finding::Finding;
+use crate::host::model::Entry;
 use crate::host::policy::Denials;
 
 /// How many members a short round reads. Listing one member's sockets scans the socket table of the whole host.
@@ -45,6 +46,18 @@ impl FailureRounds {
 
     /// Reads the members that are due. Returns a finding if one of them cannot be read.
     pub fn next(&mut self, state: &AgentState, is_due: impl Fn(&MemberId) -> bool) -> Option<Finding> {
+        self.next_with(state, is_due, |entry, watched, is_refusing| {
+            entry.netns.enter(|| watched.read(state, &entry.member, is_refusing)).ok()
+        })
+    }
+
+    /// `read` returns None for a container that has exited.
+    fn next_with(
+        &mut self,
+        state: &AgentState,
+        is_due: impl Fn(&MemberId) -> bool,
+        read: impl Fn(&Entry, &WatchedMember, bool) -> Option<io::Result<WatchedMember>>,
+    ) -> Option<Finding> {
         let ready: Vec<_> =
             state.journal.active().filter(|entry| entry.state == MemberState::Ready).collect();
         let ids: BTreeSet<_> = ready.iter().map(|entry| &entry.member).collect();
@@ -53,20 +66,19 @@ impl FailureRounds {
         let (mut sightings, mut unobserved) = (Sightings::new(state), None);
         for entry in ready.into_iter().filter(|entry| is_due(&entry.member)) {
             let watched = self.members.entry(entry.member.clone()).or_default();
-            match entry.netns.enter(|| watched.read(state, &entry.member, refusing.contains(&entry.member))) {
-                Ok(Ok(now)) => {
+            match read(entry, watched, refusing.contains(&entry.member)) {
+                Some(Ok(now)) => {
                     sightings.add_member(entry, &watched.reading, &now.reading);
                     *watched = now;
                 }
-                Ok(Err(error)) => {
+                Some(Err(error)) => {
                     let container = &entry.container;
                     let what =
                         format!("cannot see whether the connections of container {container} fail: {error}");
                     let fix = "Load the modules nf_tables and tcp_diag on this host";
                     unobserved = Some(Finding::warning("connections-unobserved", container, what, fix));
                 }
-                // The container has exited.
-                Err(_) => {}
+                None => {}
             }
         }
         sightings.add_denials(&self.denials);
@@ -94,5 +106,32 @@ impl WatchedMember {
             reading.sockets = Some(tcp_sockets()?.0);
         }
         Ok(WatchedMember { statistics: Some(now), retried_at, reading })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::id::NetworkId;
+    use gossip::testing::MemoryNetwork;
+
+    use super::*;
+    use crate::daemon::fixtures::{agent, call, kernel};
+    use crate::store::MemoryStore;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_container_is_reported_for_as_long_as_its_connections_cannot_be_read() {
+        let kernel = kernel(1);
+        let agent = agent(&MemoryNetwork::new(), 1, &kernel, MemoryStore::default(), gossip::unix_ns).await;
+        agent.members.clone().attach(call(&kernel, NetworkId::random(), "db")).await.unwrap();
+        let state = agent.handle.snapshot();
+        let mut rounds = FailureRounds::default();
+
+        let without_modules = rounds
+            .next_with(&state, |_| true, |_, _, _| Some(Err(io::ErrorKind::Unsupported.into())))
+            .unwrap();
+        assert_eq!(without_modules.code, "connections-unobserved");
+        assert_eq!(without_modules.subject, "db");
+
+        assert_eq!(rounds.next_with(&state, |_| true, |_, _, _| Some(Ok(WatchedMember::default()))), None);
     }
 }
