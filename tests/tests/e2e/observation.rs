@@ -1,5 +1,6 @@
 //! What agents report: the API, counters, the map and diagnosis.
 
+mod advice;
 mod api;
 mod autoscaling;
 mod counters;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
+use tests::findings::wait_for_finding;
 use tests::ids::{AP, AP2, PN, PN2, PN3};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
@@ -259,6 +260,7 @@ fn a_subnet_allocated_twice_never_leaks_into_another_network() {
     });
     assert_eq!(hosts[1].metric("warren_drift_total", &["kind=\"unreachable\""]), 0.0);
 
+    wait_for_finding(&hosts[1], ("subnets-overlap", "container both"), seconds(1));
     // Do what the hint suggests: detach the container from one of the networks.
     both.detach(PN).ok();
     eventually(seconds(10), "the shadowed network becomes active", || {

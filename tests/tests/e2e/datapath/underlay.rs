@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use hickory_proto::rr::RecordType;
-use tests::findings::break_and_undo;
+use tests::findings::{break_and_undo, wait_for_finding, wait_for_no_finding};
 use tests::flow::Flow;
 use tests::ids::{AP, PN};
 use tests::sniffer::Sniffer;
@@ -361,10 +361,12 @@ fn a_host_with_the_other_address_family_is_refused() {
             ready.body,
         )
     });
+    wait_for_finding(&hosts[1], ("address-families-differ", "to an IPv4 address"), seconds(5));
     container.attach(PN, AP, &[]).refused(7, &["not joined", "underlay.address"]);
     assert_eq!(hosts[1].stop_agent(), 0);
     hosts[1].unset();
     hosts[1].start_agent();
     hosts[1].wait_ready();
     container.join(PN, AP, "web");
+    wait_for_no_finding(&hosts[1], "address-families-differ", seconds(5));
 }

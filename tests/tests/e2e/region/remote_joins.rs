@@ -1,6 +1,7 @@
 //! `warren up` on hosts that the region cannot dial, or that cannot dial the region. The set-ups are those of
 //! `docs/guides/anywhere.md`.
 
+use tests::findings::finding_in;
 use tests::machine::{Init, Machine};
 use tests::topology::{Nat, Switch, deny_by_default, router};
 use tests::{Lab, Netns, eventually, seconds, want};
@@ -111,8 +112,10 @@ fn only_the_new_host_is_reachable() {
     let invited = a.warren("invite --to 192.0.2.2");
     assert!(invited.stdout.trim_end().ends_with(" --wait"), "{invited:?}");
     assert!(a.warren("status").stdout.contains("192.0.2.2:7946 has not answered yet"));
+    assert_eq!(finding_in(&a.status(), "invited-host-silent").unwrap().subject, "192.0.2.2:7946");
     joins_as_remote(&b, &format!("{} --wait", invited.token()));
     let other = talk(&a, &b);
+    assert_eq!(finding_in(&a.status(), "invited-host-silent"), None);
     // After a day of silence, neither host is in the other's view.
     [&a, &b]
         .iter()

@@ -2,6 +2,7 @@
 //! the agent is down at the time.
 
 use tests::docker::{Docker, IMAGE, image};
+use tests::findings::{wait_for_finding, wait_for_no_finding};
 use tests::ids::{AP, AP2, PN, PN2};
 use tests::podman::Podman;
 use tests::{Host, Lab, Netns, eventually, seconds, want};
@@ -77,6 +78,13 @@ fn labelled_docker_containers_join_and_leave() {
     let second = format!("warren.network={PN2}");
     docker.run(&run_args("after", &[&second, &app])).ok();
     wait_for_members(&host, &["after", "late", "meanwhile"]);
+
+    // The invalid label is reported until the container has a valid one.
+    wait_for_finding(&host, ("attach-failed", "container wrong"), seconds(10));
+    docker.run(&["rm", "-f", "wrong"]).ok();
+    docker.run(&run_args("wrong", &labels)).ok();
+    wait_for_members(&host, &["after", "late", "meanwhile", "wrong"]);
+    wait_for_no_finding(&host, "attach-failed", seconds(10));
 
     docker.run(&["rm", "-f", "late", "meanwhile", "after", "other", "wrong"]).ok();
     wait_for_members(&host, &[]);

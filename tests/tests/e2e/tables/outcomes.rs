@@ -91,6 +91,7 @@ fn connections_that_keep_failing_are_reported_on_both_hosts() {
         assert!(explained.stdout.contains("warren allow"), "{explained:?}");
         warren(a, "allow --network shop job db:3000").ok();
         wait_for_no_finding(b, "connections-denied", seconds(2));
+        wait_for_finding(a, ("connections-unanswered", "check the firewall"), seconds(1));
         cache.container.netns().run("nft delete table inet wall");
         (clients, db.container.echo(5432))
     };
