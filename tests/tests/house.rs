@@ -274,3 +274,29 @@ fn the_troubleshooting_page_lists_the_code_of_each_finding() {
         "only in the code or only on the page: {different:?}"
     );
 }
+
+/// The code of the end-to-end tests and of the agent's unit tests, without comments.
+fn test_code() -> String {
+    let mut code = String::new();
+    for (path, text) in [files(&root().join("tests/tests/e2e")), files(&root().join("node/src"))].concat() {
+        if path.starts_with("tests/") || path.ends_with("tests.rs") {
+            code.push_str(&production(&text));
+        } else if let Some((_, tests)) = text.split_once("#[cfg(test)]\nmod tests {") {
+            code.push_str(&production(tests));
+        }
+    }
+    code
+}
+
+#[test]
+fn the_code_of_each_finding_occurs_in_a_test() {
+    let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
+    let rows = page.lines().filter(|line| line.contains("| problem |") || line.contains("| warning |"));
+    let mut codes = Vec::from_iter(rows.filter_map(|row| row.split('`').nth(1)));
+    assert!(codes.len() > 50, "{codes:?}");
+
+    // `warren status` prints a code in brackets.
+    let tests = test_code();
+    codes.retain(|code| !tests.contains(&format!("\"{code}\"")) && !tests.contains(&format!("[{code}]")));
+    assert!(codes.is_empty(), "no test looks for these findings: {codes:?}");
+}
