@@ -27,7 +27,7 @@ use super::last_start::{LastStart, boot_id};
 use super::listeners;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
-use crate::agent::Handle;
+use crate::agent::{Handle, interval};
 use crate::api::{Api, ApiState};
 use crate::certificates::{self, Certificates};
 use crate::config::{Config, Gossip};
@@ -273,7 +273,7 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
 /// Notifies the service manager's watchdog while the event loop responds. Never returns.
 async fn run_watchdog(context: &Handle) {
     let Some(period) = service::watchdog() else { return std::future::pending().await };
-    let mut ticks = tokio::time::interval(period);
+    let mut ticks = interval(period);
     loop {
         ticks.tick().await;
         if context.is_responsive(period).await {

@@ -11,12 +11,12 @@ use gossip::quic::Quic;
 use gossip::quic::join::{JoinListener, JoinQuestion};
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, sleep};
 
 use super::address;
 use super::door::Door;
 use crate::agent::AgentState;
-use crate::agent::{Handle, Responder};
+use crate::agent::{Handle, Responder, interval};
 use crate::certificates::Certificates;
 use crate::store::save_reached_address;
 
