@@ -65,6 +65,10 @@ impl Presence {
     ) -> Presence {
         let config = config.clone();
         registry.findings.add(move |state, _| findings::all(state, &config, Instant::now()));
+        let counters = joiner.transport.counters();
+        registry
+            .findings
+            .add(move |state, _| Vec::from_iter(findings::refused_as_duplicate(state, &counters)));
         let gossip::Config { identity, timings, .. } = joiner.config.clone();
         let presence = Presence {
             handle: handle.clone(),

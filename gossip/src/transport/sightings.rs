@@ -1,7 +1,8 @@
-//! What handshakes have shown about other hosts: their clocks, and their expired certificates. Both matter most when the
-//! connection is then refused.
+//! What handshakes have shown about other hosts: their clocks, their expired certificates, and duplicate names. These
+//! matter most when the connection is then refused.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use crate::id::HostId;
 
 /// How long a reading of a clock counts.
 const READING_LIFETIME: Duration = Duration::from_secs(90);
+/// How long a refusal for a duplicate name counts. A refused host dials again much sooner.
+const DUPLICATE_LIFETIME: Duration = Duration::from_secs(15);
 /// A step of this host's clock by more than this voids earlier readings, in seconds.
 const STEP_S: u64 = 5;
 /// Clocks agree if they differ by at most this, in seconds.
@@ -24,6 +27,8 @@ const EXPIRED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct HostSightings {
     clocks: Mutex<BTreeMap<HostId, ClockReading>>,
+    /// When this host was last refused because another agent has its name, and that agent's address.
+    duplicate: Mutex<Option<(Instant, SocketAddr)>>,
     expired: Mutex<BTreeMap<HostId, Vec<CertificateDer<'static>>>>,
 }
 
@@ -68,6 +73,16 @@ impl HostSightings {
         let mut clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
         clocks.retain(|_, reading| reading.is_current(now_s));
         clocks.clone()
+    }
+
+    pub(crate) fn note_duplicate(&self, address: SocketAddr) {
+        *self.duplicate.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), address));
+    }
+
+    /// The address of another agent with this host's name, if other hosts refuse this one because of it.
+    pub fn duplicate(&self) -> Option<SocketAddr> {
+        let (at, address) = (*self.duplicate.lock().unwrap_or_else(PoisonError::into_inner))?;
+        (at.elapsed() < DUPLICATE_LIFETIME).then_some(address)
     }
 
     pub(crate) fn note_expired(&self, host: HostId, chain: Vec<CertificateDer<'static>>) {

@@ -1,11 +1,12 @@
 //! Why this host is not ready, and which other hosts are dead or misbehave. Pure.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
-use gossip::View;
-use gossip::id::NetworkId;
+use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberState;
+use gossip::{Counters, View};
 use tokio::time::Instant;
 
 use super::revocation::RETURN;
@@ -26,7 +27,7 @@ pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Find
     // A missing address comes first, because it causes the silence.
     let silence = cut_off(state, config).map(role);
     let mut findings = Vec::from_iter(state.host.missing_underlay().into_iter().chain(silence));
-    for host in state.view.forgers.iter().filter(|host| state.view.hosts.contains_key(*host)) {
+    for host in &state.view.forgers {
         let what = format!("host {host} sent records in another host's name");
         let command = format!("warren region revoke {host}");
         let fix = format!("expel it with `{command}`");
@@ -57,9 +58,7 @@ fn cut_off(state: &AgentState, config: &Config) -> Option<Finding> {
         );
     }
     if let Some(address) = state.view.duplicate_host {
-        let what = format!("duplicate host: the agent at {address} is using this host's name");
-        let fix = "rename one of the hosts";
-        return Some(Finding::problem("host-duplicate", Impact::Readiness, own, what, fix).with_semicolon());
+        return Some(duplicate(own, address));
     }
     if let Some(finding) = seeds_unreachable(state, config) {
         return Some(with_last_host_advice(finding, state));
@@ -74,6 +73,19 @@ fn cut_off(state: &AgentState, config: &Config) -> Option<Finding> {
     let fix = format!("check this host's network and firewall; {MOVED}");
     let finding = Finding::problem("host-isolated", Impact::Readiness, own, what, fix);
     state.view.isolated.then(|| with_last_host_advice(finding, state))
+}
+
+fn duplicate(own: &HostId, address: SocketAddr) -> Finding {
+    let what = format!("duplicate host: the agent at {address} is using this host's name");
+    Finding::problem("host-duplicate", Impact::Readiness, own, what, "rename one of the hosts")
+        .with_semicolon()
+}
+
+/// A clone of this host has joined while this one was cut off, so the view cannot show it.
+pub(super) fn refused_as_duplicate(state: &AgentState, counters: &Counters) -> Option<Finding> {
+    let is_cut_off = state.not_joined.is_none() && state.view.hosts_up().count() == 1;
+    let address = counters.sightings.duplicate().filter(|_| is_cut_off)?;
+    Some(duplicate(&state.here.host, address).explains_silence())
 }
 
 /// Adds the command with which the last host of a small region goes on alone.

@@ -107,6 +107,7 @@ impl ViewBuilder {
             let Some(accepted) = track.and_then(|track| track.accepted) else { continue };
             self.vanished.retain(|(host, ..), _| *host != accepted.host);
             self.vanished_changed = true;
+            self.forgers.remove(&accepted.host);
             self.dropped.insert(accepted.host);
         }
     }

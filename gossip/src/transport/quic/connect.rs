@@ -233,8 +233,12 @@ impl Shared {
 
     /// Remembers that an authenticated host has refused this host's name.
     pub(super) fn note_refusal(&self, ended: &Ended) {
-        if let Ended::ByPeer(Rejection::Name(why)) = ended {
-            self.counters.set_name_refused(why);
+        match ended {
+            Ended::ByPeer(Rejection::Name(why)) => self.counters.set_name_refused(why),
+            Ended::ByPeer(Rejection::DuplicateHost { address, .. }) => {
+                self.counters.sightings.note_duplicate(*address)
+            }
+            _ => {}
         }
     }
 

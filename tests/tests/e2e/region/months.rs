@@ -58,7 +58,7 @@ fn a_new_machine_takes_the_name_of_a_removed_host() {
     c.run("systemctl restart warren").ok();
     new.run("systemctl stop warren warren.socket").ok();
     old.run("nft delete table inet off; systemctl restart warren").ok();
-    first_step(&old, "the name worker has passed to another machine");
+    assert!(first_step(&old, "the name worker has passed to another machine").contains("[host-refused]"));
     for host in [&a, &c] {
         assert!(host.warren("hosts").ok().stdout.contains("192.0.2.4:7946"));
     }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use tests::calendar::{Calendar, DAY};
-use tests::findings::{break_and_repair, findings, run_repair, wait_for_finding};
+use tests::findings::{break_and_repair, break_and_undo, findings, run_repair, wait_for_finding};
 use tests::{Host, Lab, eventually, lab, seconds, want};
 
 use super::region::get;
@@ -43,6 +43,23 @@ fn the_last_host_removes_the_others_and_stays_ready() {
     c.kill_agent();
     c.restart_agent();
     assert_eq!(findings(c), []);
+}
+
+#[test]
+fn a_host_whose_clone_has_joined_meanwhile_says_so() {
+    let lab = Lab::new("clone");
+    let hosts = lab.region(&["a", "b"]);
+    let [a, b] = &hosts[..] else { unreachable!() };
+    b.cut();
+    a.wait_hosts(1);
+
+    let clone = lab.host("clone");
+    let files = lab.dir().join("region/b").display().to_string();
+    clone.set("host", "b").set("tls.cert", &format!("{files}.pem")).set("tls.key", &format!("{files}.key"));
+    clone.restart_agent();
+
+    break_and_undo(b, ("host-duplicate", "192.0.2.3"), seconds(60), || b.heal(), |()| clone.stop_agent());
+    b.wait_hosts(2);
 }
 
 #[test]
