@@ -16,12 +16,14 @@ use tokio::time::Instant;
 use crate::agent::{Handle, HostRequest, Registry, interval};
 use crate::error::Error;
 use crate::finding::{Finding, Impact};
-use crate::host::ClockStanding;
+use crate::host::{ClockStanding, HostState};
 use crate::text::{duration, some_names};
 
 /// How often clocks are compared while they differ, and while they agree.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(60);
+/// How long a host with nobody to ask distrusts the clock that it has started with.
+const NTP_WAIT: Duration = Duration::from_secs(3600);
 /// How many hosts are asked at a time.
 const ASKED_MAX: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,9 +56,16 @@ pub(crate) fn start(handle: &Handle, registry: &mut Registry, counters: Arc<Coun
         .add(move |state, _| Vec::from_iter(finding(&state.here.host, &counters.sightings.clocks())));
 }
 
+/// The time in seconds since 1970, if other hosts have accepted it and the clock has not jumped since.
+pub(crate) fn accepted_time_s(local: &HostState) -> Option<i64> {
+    let now_s = (local.events.now_ms() / 1000).cast_signed();
+    (local.clock == ClockStanding::Accepted && now_s.abs_diff(local.clock_compared_s) < 60).then_some(now_s)
+}
+
 async fn keep_comparing(handle: Handle, counters: Arc<Counters>) -> Result<(), Error> {
     let mut tick = interval(DOUBT_INTERVAL);
-    let mut due = Instant::now();
+    let started = Instant::now();
+    let mut due = started;
     loop {
         tick.tick().await;
         let view = handle.state.borrow().gossiped.clone();
@@ -81,7 +90,7 @@ async fn keep_comparing(handle: Handle, counters: Arc<Counters>) -> Result<(), E
         }
 
         let compared_s = gossip::unix_s();
-        let standing = standing(&counters.sightings.clocks(), &view);
+        let standing = standing(&counters.sightings.clocks(), &view, started.elapsed());
         if standing != handle.state.borrow().clock {
             tracing::debug!(?standing, "compared this host's clock with the others");
         }
@@ -95,12 +104,12 @@ fn votes_against(readings: &ClockReadings) -> i64 {
     voters.map(|reading| if reading.agrees() { -1 } else { 1 }).sum()
 }
 
-fn standing(readings: &ClockReadings, view: &View) -> ClockStanding {
+fn standing(readings: &ClockReadings, view: &View, uptime: Duration) -> ClockStanding {
     let has_voters = readings.values().any(|reading| !reading.is_limited);
     let could_have_voters = view.remaining_hosts().filter(|(_, host)| !host.is_limited()).count() > 1;
     match votes_against(readings) {
         1.. => ClockStanding::Doubted,
-        _ if could_have_voters && !has_voters => ClockStanding::Unknown,
+        _ if !has_voters && (could_have_voters || uptime < NTP_WAIT) => ClockStanding::Unknown,
         _ => ClockStanding::Accepted,
     }
 }

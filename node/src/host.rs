@@ -54,7 +54,7 @@ pub(crate) struct HostState {
     pub(crate) standing: Standing,
     pub(crate) clock: ClockStanding,
     /// What the wall clock showed at the last comparison, in seconds since 1970.
-    clock_compared_s: i64,
+    pub(crate) clock_compared_s: i64,
     /// This host's members and networks. All other state about them is derived from the journal.
     pub(crate) journal: Arc<Journal>,
     /// The region's records as gossip has merged them.
@@ -107,7 +107,7 @@ pub(crate) enum Standing {
 pub(crate) enum ClockStanding {
     /// None has answered lately.
     Unknown,
-    /// Most agree with it, or the region has none to ask. Only then is anything dropped for its age.
+    /// Most agree with it, or the region has none to ask and NTP has had its time. Only then is anything dropped for its age.
     Accepted,
     /// Most contradict it.
     Doubted,
@@ -177,13 +177,6 @@ impl HostState {
         self.is_outdated |= self.clock != clock;
         self.clock = clock;
         self.clock_compared_s = compared_s;
-    }
-
-    /// A time of the last seconds that other hosts have accepted, in seconds since 1970. The clock may have jumped since.
-    pub(crate) fn accepted_time_s(&self) -> Option<i64> {
-        let now_s = (self.events.now_ms() / 1000).cast_signed();
-        let is_recent = now_s.abs_diff(self.clock_compared_s) < 60;
-        (self.clock == ClockStanding::Accepted && is_recent).then_some(self.clock_compared_s)
     }
 
     pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {

@@ -17,6 +17,7 @@ use super::names::HostNames;
 use super::readmission::readmit;
 use super::renewal::{CertificateRequest, renew_certificate};
 use crate::agent::{Handle, Registry, TICK, interval};
+use crate::clocks::accepted_time_s;
 use crate::error::Error;
 use crate::host::model::{ItemFile, ItemId, OpenInvitation};
 use crate::host::{EventKind, HostState};
@@ -198,7 +199,7 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
         let identity = certificates.identity.clone();
         let store = move |local: &mut HostState| {
             HostNames { local, identity: &identity }.release_names();
-            if let Some(now) = local.accepted_time_s()
+            if let Some(now) = accepted_time_s(local)
                 && local.journal.host.invitations.has_obsolete(now)
             {
                 local.journal_mut().host.invitations.forget_obsolete(now);

@@ -10,6 +10,7 @@ use gossip::{Identity, Liveness, View};
 use tokio::time::Instant;
 
 use crate::agent::{Handle, TICK, interval};
+use crate::clocks::accepted_time_s;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::AbsentHost;
@@ -122,7 +123,7 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
         let is_back = local.gossiped.hosts.get(id).is_some_and(|host| host.liveness.is_up());
         let is_revoked = identity.trust.current().revoked().contains_key(&host.key);
         let is_removed = local.journal.host.removals.hosts.get(id) >= Some(host.generation);
-        let is_old = local.accepted_time_s().is_some_and(|now| now > host.expires + ABSENT_KEPT_S);
+        let is_old = accepted_time_s(local).is_some_and(|now| now > host.expires + ABSENT_KEPT_S);
         if !(is_back || is_revoked || is_removed || is_old || position >= ABSENT_MAX) {
             continue;
         }

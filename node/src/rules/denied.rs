@@ -13,6 +13,7 @@ use netplumb::tables::DeniedPackets;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
+use crate::clocks::accepted_time_s;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::Entry;
@@ -150,7 +151,7 @@ async fn age_denials(handle: Handle) -> Result<(), Error> {
 }
 
 fn age(local: &mut HostState) {
-    if local.accepted_time_s().is_none() {
+    if accepted_time_s(local).is_none() {
         return;
     }
 
