@@ -279,7 +279,8 @@ pub(crate) async fn remove(
 ) -> Result<NoContent, Error> {
     let id = network.id(&api.config.region);
     let has_ended = Networks::settings(&api.state.borrow().view, id).is_none();
-    if has_ended && api.runtime_networks.mirrored.borrow().contains(&id) {
+    let is_removed = api.state.borrow().journal.host.removals.networks.get(&id).is_some();
+    if has_ended && !is_removed && api.runtime_networks.mirrored.borrow().contains(&id) {
         api.agent.handle.change(move |local| remove_if_unused(local, id)).await?;
     } else {
         api.agent.networks.remove(network).await?;

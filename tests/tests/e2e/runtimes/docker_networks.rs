@@ -43,6 +43,7 @@ fn removed_networks_leave_docker_on_every_host() {
         want(b.shell("warren networks -o json").rows().is_empty(), ())
     });
     b.shell("warren network rm implicit").ok();
+    b.shell("warren network rm implicit").refused(4, &["not found"]);
     wait_for_networks(&here, 0);
 
     a.shell("for n in $(seq 20); do warren network create n$n || exit; done").ok();
