@@ -57,7 +57,7 @@ impl Calendar {
             "#!/bin/sh\nCALENDAR_FILE='{}' LD_PRELOAD='{}/shift.so' exec '{}' \"$@\"\n",
             path.display(),
             self.dir.display(),
-            process::warren().display()
+            host.binary().display()
         );
         host.run("sh", &["-c", r#"printf %s "$0" >"$1""#, &text, &script.display().to_string()]).ok();
         fs::set_permissions(&script, Permissions::from_mode(0o755)).expect("the script is ours");

@@ -119,7 +119,7 @@ impl Host {
         binary.clone_into(&mut lock(&self.binary));
     }
 
-    fn binary(&self) -> PathBuf {
+    pub(crate) fn binary(&self) -> PathBuf {
         lock(&self.binary).clone()
     }
 

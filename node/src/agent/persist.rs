@@ -257,6 +257,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_busy_file_is_written_later_and_at_the_end() {
+        let store = MemoryStore::default();
+        let mut disk = Disk::new(&store);
+        let network = entry(1, MemberState::Ready).network;
+        for at_ms in 0..200 {
+            disk.change(|journal| journal.host.denials.note_overflow(network, at_ms));
+            disk.wait().await;
+        }
+        assert_ne!(store.load().unwrap().host.denials, disk.journal.host.denials);
+        tokio::time::sleep(Duration::from_secs(65)).await;
+        assert_eq!(store.load().unwrap().host.denials, disk.journal.host.denials);
+
+        disk.change(|journal| journal.host.denials.note_overflow(network, 200));
+        disk.wait().await;
+        assert_ne!(store.load().unwrap().host.denials, disk.journal.host.denials);
+        drop(disk.writer);
+        while disk.status.changed().await.is_ok() {}
+        assert_eq!(store.load().unwrap().host.denials, disk.journal.host.denials);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn on_a_full_disk_releases_are_saved_at_once_and_the_rest_when_space_is_free() {
         let store = MemoryStore::default();
         let mut disk = Disk::new(&store);

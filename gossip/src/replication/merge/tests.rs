@@ -354,7 +354,11 @@ async fn a_forgotten_host_leaves_nothing_behind() {
     region.after(Duration::from_secs(7));
     let view = region.after(gone);
     assert_eq!((view.hosts.len(), view.members().count()), (2, 0), "expired, but still in the view");
-    assert_eq!(region.after(Duration::from_secs(24 * 3600)).hosts.len(), 1);
+    assert_eq!(region.after(Duration::from_secs(24 * 3600)).hosts.len(), 2, "no other host is heard");
+
+    region.read_state(seen("c", 1, 1, &[host("c")]));
+    let view = region.after(Duration::from_millis(100));
+    assert!(view.hosts.keys().map(HostId::as_str).eq(["a", "c"]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! Rolling upgrades under traffic, from a release's binary to this commit's. [`from`] has the tests of each release.
 
+mod absence;
 mod deploys;
 mod from;
 mod limits;

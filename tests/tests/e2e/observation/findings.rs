@@ -98,3 +98,18 @@ fn a_replaced_relay_leaves_no_finding() {
     wait_for_path(home, new, "direct", seconds(20));
     eventually(seconds(20), "nothing is reported", || want(findings(home).is_empty(), findings(home)));
 }
+
+#[test]
+fn a_link_that_fails_keeps_its_reason() {
+    let lab = Lab::new("link-reason");
+    let internet = Internet::new(&lab);
+    let site = internet.site(Nat::Masquerade, false);
+    let _relay = internet.public("relay");
+    let home = internet.remote("home", &site);
+    home.set("gossip.seed_tcp_port", "443").start_agent();
+    home.wait_serving();
+
+    for reason in ["UDP 192.0.2.1:7946: no answer", "TCP 192.0.2.1:443: Connection refused"] {
+        wait_for_finding(&home, ("seeds-silent", reason), seconds(20));
+    }
+}

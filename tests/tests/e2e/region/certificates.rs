@@ -257,6 +257,21 @@ fn the_hosts_of_a_removed_issuer_stay_in_the_region() {
 }
 
 #[test]
+fn replacing_a_lost_issuer_expels_no_other_host() {
+    let lab = Lab::new("issuer-replaced");
+    let [a, b, c] = region_with_two_issuers(&lab);
+    b.kill_agent();
+    a.wait_hosts(2);
+
+    a.shell("warren invite --replace b").refused(6, &["renew the certificates that it has issued", "--yes"]);
+    assert!(a.shell("warren invite --replace b --yes").ok().stdout.ends_with(" --host b\n"));
+    assert_eq!(a.shell("warren region show -o json").json()["revocations"][0]["host"], "b");
+    c.stop_agent();
+    c.restart_agent();
+    a.wait_hosts(2);
+}
+
+#[test]
 fn revoking_an_issuer_expels_the_hosts_that_it_admitted() {
     let lab = Lab::new("issuer-revoked");
     let [a, _b, c] = region_with_two_issuers(&lab);

@@ -1,5 +1,6 @@
 //! Hosts and relays whose addresses change.
 
+use tests::findings::repair_in_shell;
 use tests::internet::{Internet, wait_for_path};
 use tests::machine::{Init, Machine};
 use tests::topology::{Nat, Switch, router};
@@ -139,7 +140,7 @@ fn a_cloud_host_restarts_with_another_public_address() {
     prints(&b, "status", "run `warren up --public 192.0.2.3` [public-address-changed]");
     assert!(!b.warren("status").stdout.contains("hosts rm"));
 
-    b.warren("up --public 192.0.2.3").ok();
+    repair_in_shell("public-address-changed", seconds(30), |line| b.run(line));
     lists_at(&a, "192.0.2.3:7946");
     prints(&a, "hosts", "vxlan");
     a.reaches("one", &other);

@@ -1,5 +1,8 @@
 //! Machines and networks that come and go.
 
+use std::fs;
+
+use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, Toggle};
 use serde_json::json;
 use tests::calendar::{Calendar, DAY};
 use tests::findings::{break_and_repair, break_and_undo, findings, run_repair, wait_for_finding};
@@ -235,4 +238,25 @@ fn one_status_shows_all_hosts_and_its_commands_complete_changes_of_authorities()
         a.shell("warren region issuer rm b --wait 1").refused(124, &["no new certificate yet on b"]);
         b.restart_agent();
     });
+}
+
+#[test]
+fn an_update_overrules_a_stored_setting_with_the_highest_counter_or_fails() {
+    let lab = Lab::new("counters");
+    let hosts = lab.region(&["a"]);
+    let a = &hosts[0];
+    let created = a.shell("warren network create shop --forward off -o json").json();
+    let path = a.dir().join(format!("state/networks/{}.json", created["network"].as_str().unwrap()));
+
+    // The first is what a host of 0.5.0 has copied from a limited one. The second leaves no room for an update.
+    for (counter, code) in [(COUNTER_LAST, 0), (COUNTER_MAX / 4 * 3 - 1, 6)] {
+        a.stop_agent();
+        let mut record: NetworkRecord = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        record.forwarding = Some(Toggle { counter, disabled: true });
+        fs::write(&path, serde_json::to_vec(&record).unwrap()).unwrap();
+        a.restart_agent();
+
+        assert_eq!(a.shell("warren network update shop --forward on").code, code);
+        assert_eq!(get(a, "networks/shop")["forward"], code == 0);
+    }
 }

@@ -50,6 +50,11 @@ mod v0_5_0 {
     fn links_carry_uploads_at_each_step_of_an_upgrade() {
         upgrade::links::upload_at_each_step(Release::V0_5_0);
     }
+
+    #[test]
+    fn an_old_host_follows_heirs_and_is_readmitted() {
+        upgrade::absence::come_and_go_beside(Release::V0_5_0);
+    }
 }
 
 mod v0_4_0 {
