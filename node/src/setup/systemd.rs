@@ -203,19 +203,6 @@ fn parse_error(log: &str) -> Option<Error> {
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_error_of_a_log_is_found_with_its_hint() {
-        let log = "INFO starting\nerror: first\nhint: x\nwarren.service: restarting\nerror: port in use\nhint: use another\nended";
-        let error = parse_error(log).unwrap();
-        assert_eq!((error.message.as_str(), error.hint.as_deref()), ("port in use", Some("use another")));
-        assert!(parse_error("INFO well").is_none());
-    }
-}
-
 /// The last lines that warren's services have logged, or why they are unknown.
 pub fn recent_log() -> String {
     if !is_running() {
@@ -226,5 +213,18 @@ pub fn recent_log() -> String {
     match Command::new("journalctl").args(arguments).output() {
         Ok(output) => String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned(),
         Err(error) => format!("cannot run journalctl: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_error_of_a_log_is_found_with_its_hint() {
+        let log = "INFO starting\nerror: first\nhint: x\nwarren.service: restarting\nerror: port in use\nhint: use another\nended";
+        let error = parse_error(log).unwrap();
+        assert_eq!((error.message.as_str(), error.hint.as_deref()), ("port in use", Some("use another")));
+        assert!(parse_error("INFO well").is_none());
     }
 }
