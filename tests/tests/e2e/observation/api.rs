@@ -161,6 +161,8 @@ fn responses_match_the_openapi_description() {
         ("POST", &format!("{network}/check"), json!({ "settings": {}, "rules": "audit" }), 204),
         ("DELETE", &network, Value::Null, 204),
         ("DELETE", &"/v1/hosts/b".to_owned(), Value::Null, 409),
+        ("POST", &"/v1/hosts/b/readmit".to_owned(), Value::Null, 200),
+        ("POST", &"/v1/hosts/nobody/readmit".to_owned(), Value::Null, 404),
         ("POST", &"/v1/invitations".to_owned(), json!({ "uses": 2 }), 200),
         ("POST", &"/v1/region/statements".to_owned(), json!({}), 200),
         ("POST", &"/v1/region/revocations/confirm".to_owned(), trusted, 409),
