@@ -123,6 +123,13 @@ fn a_new_limit_revokes_the_old_key_and_keeps_the_remaining_containers() {
         .refused(6, &["host-b can issue certificates"]);
 }
 
+/// When the certificate of host-b expires, as far as this machine knows.
+fn known_expiry(machine: &Machine) -> i64 {
+    let region = machine.warren("region show -o json").json();
+    let row = region["certificates"].as_array().unwrap().iter().find(|row| row["host"] == "host-b");
+    row.unwrap()["expires"].as_i64().unwrap()
+}
+
 #[test]
 fn a_limit_survives_renewal_a_rotation_and_the_repair_of_an_expired_certificate() {
     let lab = Lab::new("lasting");
@@ -131,19 +138,21 @@ fn a_limit_survives_renewal_a_rotation_and_the_repair_of_an_expired_certificate(
     adds(&a, "pi@192.0.2.2 --network private", "host-b is limited to private.");
     let other = talk(&a, &b);
     let expiry = || b.status()["certificate_expires"].as_i64().unwrap();
-    let is_limited_after = |what: &str, step: &dyn Fn(i64)| {
+    let is_limited_after = |what: &str, step: &dyn Fn()| {
         let before = expiry();
-        step(before);
+        step();
         eventually(seconds(30), what, || want(expiry() > before, before));
-        prints(&a, "region show -o json", &expiry().to_string());
+        // The next renewal may come before host-a is asked.
+        let renewed = expiry();
+        eventually(seconds(60), what, || want(known_expiry(&a) >= renewed, renewed));
         assert_eq!(a.warren("hosts -o json").rows()[1]["limit"], serde_json::json!(["private"]), "{what}");
         a.reaches("one", &other);
     };
-    is_limited_after("a renewal", &|_| ());
-    is_limited_after("a rotation", &|_| _ = a.warren("region rotate").ok());
-    is_limited_after("a repair", &|expires| {
+    is_limited_after("a renewal", &|| ());
+    is_limited_after("a rotation", &|| _ = a.warren("region rotate").ok());
+    is_limited_after("a repair", &|| {
         b.run("systemctl stop warren warren.socket").ok();
-        eventually(seconds(30), "the certificate expires", || want(gossip::unix_s() > expires, ()));
+        eventually(seconds(30), "the certificate expires", || want(gossip::unix_s() > known_expiry(&a), ()));
         b.warren(&format!("up {}", a.warren("invite").token())).ok();
     });
 }
