@@ -38,7 +38,9 @@ fn the_readme_and_the_guide_add_a_limited_host_behind_nat() {
     behind_nat(&lab, &internet, &pi, "192.0.2.9");
     a.run("echo 192.0.2.9 home.example >>/etc/hosts").ok();
     a.warren("up --region blue-otter").ok();
-    let guide = steps(include_str!("../../../../../docs/guides/hosts.md"));
+    // A replacement needs a lost host. `successors.rs` tests that.
+    let page = include_str!("../../../../../docs/guides/hosts.md");
+    let guide = steps(&page[..page.find("## Replace a host").unwrap()]);
     assert!(steps(include_str!("../../../../../README.md"))[4..].iter().all(|step| guide.contains(step)));
     for Step { command, output, .. } in guide {
         let printed = a.run(&command).ok().stdout.clone();
