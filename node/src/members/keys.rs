@@ -29,10 +29,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Interval between checks for keys that are due for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// A step of the clock back by more than this needs new keys. WireGuard renews a session only after that time anyway.
-const STEP_BACK_MAX_MS: u64 = 120_000;
-/// Interval between checks for such a step.
-const STEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Replaces the keys of this host's members. Clones share their state.
 #[derive(Clone)]
@@ -47,7 +43,6 @@ impl KeyRotation {
     pub(crate) fn start(handle: &Handle, registry: &mut Registry, age_max: Option<Duration>) -> KeyRotation {
         let keys = KeyRotation { handle: handle.clone(), unpublished: Arc::default() };
         registry.spawn(keys.clone().publish_late_keys());
-        registry.spawn(keys.clone().rotate_after_clock_steps());
         if let Some(age_max) = age_max {
             registry.spawn(keys.clone().rotate_old_keys(age_max));
         }
@@ -193,34 +188,6 @@ impl KeyRotation {
                 if let Err(error) = rotated {
                     let container = names.of(member.as_str());
                     tracing::warn!(%member, container, "cannot replace the member's WireGuard key, will retry: {error}");
-                }
-            }
-        }
-    }
-
-    /// Replaces the keys that were in use while the clock was ahead. A WireGuard handshake carries the time, and peers
-    /// ignore those that are older than the last one from the same key.
-    async fn rotate_after_clock_steps(self) -> Result<(), Error> {
-        let mut outdated = BTreeSet::new();
-        let mut last_ms = self.handle.change(|local| local.events.now_ms()).await?;
-        loop {
-            sleep(STEP_INTERVAL).await;
-            let now_ms = self.handle.change(|local| local.events.now_ms()).await?;
-            let journal = self.handle.state.borrow().journal.clone();
-
-            let ready = journal.live().filter(|entry| entry.state == MemberState::Ready);
-            let due = ready.filter(|entry| {
-                outdated.contains(&entry.member)
-                    || last_ms.max(entry.key_since_ms) > now_ms + STEP_BACK_MAX_MS
-            });
-            let due = due.map(|entry| entry.member.clone()).collect();
-            last_ms = now_ms;
-
-            outdated.clear();
-            for (member, rotated) in self.rotate(due).await {
-                if let Err(error) = rotated {
-                    tracing::debug!(%member, "cannot replace the key after a step of the clock, will retry: {error}");
-                    outdated.insert(member);
                 }
             }
         }
