@@ -19,7 +19,7 @@ use super::{Shared, distrust, lock};
 use crate::records::stand_in::is_stand_in;
 
 use crate::transport::wire::{
-    Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Request,
+    Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame, Rejection, Request,
 };
 
 /// The first byte of a bidirectional stream: a request follows.
@@ -29,6 +29,8 @@ pub(super) const REQUEST: u8 = 1;
 const READ_BOUND: Duration = Duration::from_secs(10);
 /// Timeout for a response from this host.
 const ANSWER_BOUND: Duration = Duration::from_secs(10);
+/// A certificate that is refused this soon after the hellos would be refused on a new connection too.
+const REFUSAL_BOUND: Duration = Duration::from_secs(1);
 /// Error code for resetting the stream of a request that gets no response.
 const NO_ANSWER: VarInt = VarInt::from_u32(1);
 
@@ -57,12 +59,19 @@ pub(super) async fn connection(
     shared.report_rejection(established.hello.advertise, &ended);
     shared.note_refusal(&ended);
     for peer in alias.into_iter().chain([shared.peer(established.hello.advertise)]) {
-        peer.unset(&established, || {
-            ended.refusal().map_or(ConnectionState::Down, |refusal| ConnectionState::Refused(refusal.clone()))
-        });
+        peer.unset(&established, || state_after(&established, &ended));
     }
     if let Ended::ByUs(refusal) = &ended {
         shared.refuse(&established.connection, refusal).await;
+    }
+}
+
+fn state_after(established: &Established, ended: &Ended) -> ConnectionState {
+    match ended.refusal() {
+        // A connection keeps the certificates that it was opened with. Both hosts may have renewed theirs since.
+        Some(Rejection::Tls(_)) if established.opened_at.elapsed() > REFUSAL_BOUND => ConnectionState::Down,
+        Some(refusal) => ConnectionState::Refused(refusal.clone()),
+        None => ConnectionState::Down,
     }
 }
 
