@@ -492,11 +492,13 @@ impl ViewBuilder {
                 self.changed.insert(node_id.clone());
             }
 
-            let is_forgotten = match is_abandoned {
+            let is_due = match is_abandoned {
                 true => before == Liveness::Expired,
                 false => hears_others && track.tracker.is_forgotten(now, &self.timings),
             };
-            if is_forgotten {
+            // After a suspension, chitchat may still store the host. It would come back from there, as a live one.
+            let is_stored = track.sample.newest_generation > 0;
+            if is_due && !is_stored {
                 forgotten.push(node_id.clone());
             }
         }

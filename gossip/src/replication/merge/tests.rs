@@ -362,6 +362,23 @@ async fn a_forgotten_host_leaves_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_host_stays_expired_for_as_long_as_chitchat_stores_it() {
+    let mut region = Region::of(&[]);
+    region.read_state(Seen { live: false, ..seen("b", 1, 2, &[host("b"), member(1)]) });
+    region.after(Duration::from_secs(7));
+    region.after(Duration::from_secs(48 * 3600));
+
+    region.read_state(seen("c", 1, 1, &[host("c")]));
+    region.after(Duration::from_millis(100));
+    let view = region.after(Duration::from_millis(100));
+    assert_eq!(view.hosts[&"b".parse::<HostId>().unwrap()].liveness, Liveness::Expired);
+
+    region.seen.remove(0);
+    let view = region.after(Duration::from_millis(100));
+    assert!(view.hosts.keys().map(HostId::as_str).eq(["a", "c"]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_from_disk_are_stale_until_another_host_confirms_them() {
     let mut before = Region::of(&[]);
     let written = known(&before.read_state(seen("b", 5, 3, &[member(1), host("b")])));

@@ -26,6 +26,19 @@ fn wait_for_listing(host: &Host, route: &str, field: &str, expected: &[&str]) {
     });
 }
 
+/// Lets two days pass, in two steps. An agent needs a moment after the first, as chitchat finds the dead hosts by itself.
+#[track_caller]
+fn pass_two_days(calendar: &Calendar, observers: &[&Host]) {
+    calendar.pass(3600);
+    for host in observers {
+        eventually(seconds(20), "the dead hosts have expired", || {
+            let status = get(host, "status");
+            want(status["hosts"]["dead"].is_null(), status)
+        });
+    }
+    calendar.pass(2 * DAY);
+}
+
 #[test]
 fn the_last_host_removes_the_others_and_stays_ready() {
     let lab = Lab::new("last");
@@ -119,7 +132,7 @@ fn two_halves_that_have_forgotten_each_other_meet_again() {
         }
     }
     hosts.iter().for_each(|host| host.wait_hosts(2));
-    calendar.pass(2 * DAY);
+    pass_two_days(&calendar, &hosts.each_ref());
     wait_for_listing(&left[0], "hosts", "host", &["a", "b"]);
     wait_for_listing(&right[0], "hosts", "host", &["c", "d"]);
 
@@ -180,12 +193,14 @@ fn a_network_outlasts_its_creator_until_it_is_removed() {
     c.wait_hosts(2);
     c.shell("warren network update shop --balance on").ok();
     container.detach("shop").ok();
-    calendar.pass(2 * DAY);
+    pass_two_days(&calendar, &[b, c]);
     wait_for_listing(b, "hosts", "host", &["b", "c"]);
-    eventually(seconds(20), "an heir has the network, and any host removes it", || {
-        let removed = c.shell("warren network rm old");
-        want(removed.code == 0, removed)
+    wait_for_listing(c, "hosts", "host", &["b", "c"]);
+    eventually(seconds(20), "an heir has the network", || {
+        let old = c.shell("warren network inspect old");
+        want(old.stdout.contains("kept by b until"), old)
     });
+    c.shell("warren network rm old").ok();
 
     // The creator returns with both networks, and with the old settings.
     a.restart_agent();
