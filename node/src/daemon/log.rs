@@ -39,7 +39,11 @@ impl LogArgs {
         // Turn off boringtun's logging, because it reports the normal expiry of an idle session as an error.
         let filter: Targets =
             self.log.parse().map_err(|e| Error::invalid(format!("--log {}: {e}", self.log)))?;
-        let filter = filter.with_target("boringtun", LevelFilter::OFF);
+        let mut filter = filter.with_target("boringtun", LevelFilter::OFF);
+        // chitchat reports each stale update at this level, which can be several a second for minutes.
+        if filter.default_level() == Some(LevelFilter::INFO) && !self.log.contains("chitchat") {
+            filter = filter.with_target("chitchat", LevelFilter::WARN);
+        }
         let log = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
         // Ignore write errors. If standard error is closed, reporting the failure there would end the process.
         let log = log.with_writer(|| Lines).log_internal_errors(false);
