@@ -162,7 +162,10 @@ fn check_networks(view: &View) -> anyhow::Result<()> {
                     record.balance
                 );
             }
-            let record = &NetworkRecord { balance: expected.balance, ..record.clone() };
+
+            // Each host says in `keeper` why it publishes the network itself.
+            let keeper = expected.keeper.clone();
+            let record = &NetworkRecord { balance: expected.balance, keeper, ..record.clone() };
             ensure!(*expected == record, "{network} is {record:?} for {id}, but {expected:?} for {first}");
             let holder = *vnis.entry(record.vni).or_insert(*network);
             ensure!(holder == *network, "{network} and {holder} share VNI {}", record.vni);
