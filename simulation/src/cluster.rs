@@ -351,6 +351,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Moves a host's wall clock by this number of seconds.
+    pub fn jump_clock(&mut self, host: usize, seconds: i64) {
+        let clock = &self.hosts[host].clock;
+        for member in self.model.members.values_mut().filter(|member| member.host == host) {
+            member.latest_clock_ms = member.latest_clock_ms.max(clock.now_ms());
+        }
+        clock.jump(seconds);
+        self.model.expect_new_keys(host, clock.now_ms());
+    }
+
     /// Starts a key rotation for all members of a host.
     pub fn rotate_keys(&mut self, host: usize) -> anyhow::Result<()> {
         let agent = running_agent(&mut self.hosts, host)?;

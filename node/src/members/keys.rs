@@ -16,7 +16,7 @@ use netplumb::state::PrivateKey;
 use tokio::time::{Instant, sleep};
 
 use super::confirm::{confirm, hosts_in};
-use crate::agent::{Handle, Registry};
+use crate::agent::{Handle, Registry, interval};
 use crate::error::Error;
 use crate::host::model::{Entry, ItemId};
 use crate::host::projection::DisplayNames;
@@ -29,6 +29,10 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Interval between checks for keys that are due for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// A step of the clock back by more than this needs new keys. WireGuard renews a session only after that time anyway.
+const STEP_BACK_MAX_MS: u64 = 120_000;
+/// Interval between checks for such a step.
+const STEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Replaces the keys of this host's members. Clones share their state.
 #[derive(Clone)]
@@ -43,6 +47,7 @@ impl KeyRotation {
     pub(crate) fn start(handle: &Handle, registry: &mut Registry, age_max: Option<Duration>) -> KeyRotation {
         let keys = KeyRotation { handle: handle.clone(), unpublished: Arc::default() };
         registry.spawn(keys.clone().publish_late_keys());
+        registry.spawn(keys.clone().rotate_after_clock_steps());
         if let Some(age_max) = age_max {
             registry.spawn(keys.clone().rotate_old_keys(age_max));
         }
@@ -188,6 +193,36 @@ impl KeyRotation {
                 if let Err(error) = rotated {
                     let container = names.of(member.as_str());
                     tracing::warn!(%member, container, "cannot replace the member's WireGuard key, will retry: {error}");
+                }
+            }
+        }
+    }
+
+    /// Replaces the keys that were in use while the clock was ahead. A WireGuard handshake carries the time, and the
+    /// kernel ignores those that are older than the last one from the same key.
+    async fn rotate_after_clock_steps(self) -> Result<(), Error> {
+        // The latest time that the clock has shown while each key was in use.
+        let mut latest_ms = BTreeMap::<[u8; 32], u64>::new();
+        let mut tick = interval(STEP_INTERVAL);
+        loop {
+            tick.tick().await;
+            let journal = self.handle.state.borrow().journal.clone();
+            let now_ms = self.handle.change(|local| local.events.now_ms()).await?;
+
+            let earlier_ms = std::mem::take(&mut latest_ms);
+            let mut due = Vec::new();
+            for entry in journal.live() {
+                let key = entry.public_key.0;
+                let used_ms = earlier_ms.get(&key).copied().unwrap_or(entry.key_since_ms).max(now_ms);
+                latest_ms.insert(key, used_ms);
+                if used_ms > now_ms + STEP_BACK_MAX_MS && entry.state == MemberState::Ready {
+                    due.push(entry.member.clone());
+                }
+            }
+
+            for (member, rotated) in self.rotate(due).await {
+                if let Err(error) = rotated {
+                    tracing::debug!(%member, "cannot replace the key after a step of the clock, will retry: {error}");
                 }
             }
         }

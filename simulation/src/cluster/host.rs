@@ -144,6 +144,11 @@ impl Clock {
         self.ahead_s.fetch_add(seconds, Ordering::Relaxed);
     }
 
+    /// What the clock shows, in milliseconds since 1970.
+    pub fn now_ms(&self) -> u64 {
+        (self.wall())() / 1_000_000
+    }
+
     /// The clock as an agent reads it.
     pub fn wall(&self) -> WallClock {
         let clock = self.clone();

@@ -17,6 +17,9 @@ use tokio::time::Instant;
 use super::{COOL_DOWN, Host};
 use crate::trace::Trace;
 
+/// How long WireGuard uses a session before the next handshake.
+const REKEY_AFTER_MS: u64 = 120_000;
+
 /// A call to attach.
 #[derive(Clone)]
 pub struct AttachCall {
@@ -70,7 +73,9 @@ pub struct ExpectedMember {
     pub attached_at: Instant,
     /// How many times its address or ordinal has changed.
     pub moves: usize,
-    /// Whether a new key was ever requested for it.
+    /// The latest time that its host's clock has shown before a jump, in milliseconds since 1970.
+    pub latest_clock_ms: u64,
+    /// Whether a new key was ever requested for it, or its host's clock was set back far enough to need one.
     pub may_change_key: bool,
     /// How many times its key has changed.
     pub key_changes: usize,
@@ -232,6 +237,13 @@ impl ReferenceModel {
             member.host
         });
         self.begin(PendingCall::Detach { host, member: id.clone(), began: Instant::now() }, shard)
+    }
+
+    /// Allows new keys for the members whose host has set its clock back by more than WireGuard tolerates.
+    pub fn expect_new_keys(&mut self, host: usize, now_ms: u64) {
+        for member in self.members.values_mut().filter(|member| member.host == host) {
+            member.may_change_key |= member.latest_clock_ms > now_ms + REKEY_AFTER_MS;
+        }
     }
 
     /// Registers a key rotation. Returns the affected members and a sender for the result.
@@ -402,6 +414,8 @@ impl ReferenceModel {
                 self.slowest_attach = self.slowest_attach.max(took);
                 self.attached += 1;
                 self.new_members.insert(id.clone());
+                // The clock may have jumped during the attach.
+                let latest_clock_ms = entry.key_since_ms;
                 let member = ExpectedMember {
                     host,
                     entry: *entry,
@@ -411,7 +425,8 @@ impl ReferenceModel {
                     requested_at: began,
                     attached_at: Instant::now(),
                     moves: 0,
-                    may_change_key: false,
+                    latest_clock_ms,
+                    may_change_key: latest_clock_ms > hosts[host].clock.now_ms() + REKEY_AFTER_MS,
                     key_changes: 0,
                     leaving: false,
                 };

@@ -51,7 +51,7 @@ pub fn check_moves(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that keys change only on request, and records the changes in the reference model.
+/// Checks that keys change only on request or after a step of the clock, and records the changes in the reference model.
 pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
     for (id, member) in &mut cluster.model.members {
         let Some(state) = cluster.hosts[member.host].agent_state() else { continue };

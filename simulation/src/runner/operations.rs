@@ -54,7 +54,7 @@ impl Runner {
                 let clone = cluster.clone_machine(host)?;
                 cluster.start(clone).await?;
             }
-            Operation::JumpClock(host, seconds) => cluster.hosts[host].clock.jump(seconds),
+            Operation::JumpClock(host, seconds) => cluster.jump_clock(host, seconds),
 
             Operation::Drain(host) => cluster.drain(host, true).await?,
             Operation::Undrain(host) => cluster.drain(host, false).await?,

@@ -335,9 +335,12 @@ pub(super) fn key_rotation(Size { hosts, .. }: Size) -> Vec<Operation> {
     [
         region(hosts),
         rotate().chain([Settle, ExpectKeyChanges(rotated)]).collect(),
+        // Only a long step of the clock back needs new keys, and only for the members of that host.
+        vec![JumpClock(0, 3600), JumpClock(1, -60), seconds(30), ExpectKeyChanges(rotated)],
+        vec![JumpClock(0, -3600), seconds(30), Settle, ExpectKeyChanges(rotated + 3)],
         // Keys must not change while an agent is down: its containers are still running and would not get the new keys.
         vec![Crash(last), seconds(15)],
-        rotate().chain([seconds(5), ExpectKeyChanges(rotated), Start(last), Settle]).collect(),
+        rotate().chain([seconds(5), ExpectKeyChanges(rotated + 3), Start(last), Settle]).collect(),
         // The partition is still undetected. Hosts that miss the new keys must still reach all members.
         rotate()
             .chain([Wait(Duration::from_millis(4)), halves(hosts), seconds(15), Reconnect, Settle])

@@ -45,7 +45,12 @@ fn a_wrong_clock_is_named_on_all_hosts_and_signs_no_authority() {
     wait_for_finding(region.host(1), ("clock-wrong", "The clock is wrong on vps1"), seconds(80));
     first.shell("warren region rotate").refused(7, &["days ahead of", "NTP"]);
 
+    // Peers have seen this key's handshakes with the wrong time.
+    let rotations = first.metric("warren_key_rotations_total", &[]);
     region.calendar.set_error(first, 0);
+    eventually(seconds(60), "the container has a new key", || {
+        want(first.metric("warren_key_rotations_total", &[]) > rotations, ())
+    });
     region.wait_until_whole(&[]);
 }
 
