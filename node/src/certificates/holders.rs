@@ -35,6 +35,18 @@ pub(crate) fn keys(
     all.filter(|(_, key)| !trust.revoked().contains_key(key)).map(|(host, key)| (host.clone(), key)).collect()
 }
 
+/// Whether a host has left or was removed, so that its key is known only for a revocation.
+pub(crate) fn is_removed(state: &AgentState, host: &HostId) -> bool {
+    if state.view.hosts.contains_key(host) {
+        return state.view.removed_hosts.contains_key(host);
+    }
+
+    // The invitations do not count a removed issuer as gone, because its name is not free.
+    let items = &state.journal.host;
+    items.invitations.is_gone(host)
+        || (items.removals.hosts.get(host).is_some() && !items.absent.contains_key(host))
+}
+
 pub(crate) fn awaiting_renewal(
     state: &AgentState,
     trust: &Trust,
@@ -47,13 +59,7 @@ pub(crate) fn awaiting_renewal(
     let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
     // During a CA rotation, also include known hosts that are not in the view. A host leaves the view after a day
     // offline, long before its certificate expires.
-    let mut known = keys(state, trust, certificates);
-    known.retain(|host, _| !state.journal.host.invitations.is_gone(host));
-    // The name of a removed issuer is not free.
-    known.retain(|host, _| {
-        state.journal.host.removals.hosts.get(host).is_none() || state.journal.host.absent.contains_key(host)
-    });
-    let known = known.into_keys();
+    let known = keys(state, trust, certificates).into_keys().filter(|host| !is_removed(state, host));
     hosts.extend(
         known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),
     );

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::confirmed::Confirmed;
 use crate::api::ApiState;
 use crate::api::input::Body;
-use crate::certificates::holders::{awaiting_renewal, host_certificates, keys};
+use crate::certificates::holders::{awaiting_renewal, host_certificates, is_removed, keys};
 use crate::certificates::statements::HostCertificates;
 use crate::error::Error;
 use crate::text::schema;
@@ -49,6 +49,10 @@ pub struct RegionDetail {
     #[serde(default)]
     #[schemars(with = "Vec<schema::HostId>")]
     pub issuing: Vec<HostId>,
+    /// Those of these hosts that have left or were removed.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub removed: Vec<HostId>,
     /// Hosts that need a new certificate before the region can drop its retiring authorities.
     #[schemars(with = "Vec<schema::HostId>")]
     pub awaiting_renewal: Vec<HostId>,
@@ -169,7 +173,9 @@ fn detail(api: &ApiState) -> RegionDetail {
         state.view.hosts.iter().filter(|(_, host)| host.records.host.issues).map(|(id, _)| id),
     );
     issuing.extend(state.journal.host.absent.iter().filter(|(_, host)| host.issues).map(|(id, _)| id));
+    let keys = keys(&state, &trust, &certificates);
     RegionDetail {
+        removed: keys.keys().filter(|host| is_removed(&state, host)).cloned().collect(),
         issuing: issuing.into_iter().cloned().collect(),
         limited: limited.chain(absent).cloned().collect(),
         region: api.config.region.to_string(),
@@ -178,7 +184,7 @@ fn detail(api: &ApiState) -> RegionDetail {
         authorities: authorities(&trust),
         key_file: api.config.tls.key.clone(),
         certificates: rows.collect(),
-        keys: keys(&state, &trust, &certificates),
+        keys,
         awaiting_renewal: awaiting_renewal(&state, &trust, &certificates),
         revocations: revocations.collect(),
         statements: trust.statements(),

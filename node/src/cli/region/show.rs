@@ -25,6 +25,7 @@ fn text(region: &RegionDetail) -> Vec<String> {
         let expires = region.certificates.iter().find(|row| row.host == *host).map(|row| row.expires);
         let state = match expires {
             _ if region.awaiting_renewal.contains(host) => "awaiting renewal",
+            _ if region.removed.contains(host) => "removed",
             None => "absent",
             Some(at) if at < gossip::unix_s() => "expired",
             Some(_) => "valid",
