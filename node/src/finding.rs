@@ -1,6 +1,7 @@
 //! Something that is wrong, and what to do about it. Each feature reports its own findings; `status`, `doctor`, `up`,
 //! the page and the metrics show them. Pure.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 
 use schemars::JsonSchema;
@@ -87,6 +88,8 @@ enum SilenceRole {
     /// The cause for these hosts only.
     CauseFor(Vec<String>),
     Symptom,
+    /// A symptom that any other finding about the same subject says more about.
+    Fallback,
 }
 
 impl Finding {
@@ -165,12 +168,21 @@ impl Finding {
     pub(crate) fn follows_from_silence(self) -> Finding {
         Finding { silence: Some(SilenceRole::Symptom), ..self }
     }
+
+    /// Like [`follows_from_silence`](Self::follows_from_silence), but any other finding about its subject replaces it too.
+    pub(crate) fn only_as_fallback(self) -> Finding {
+        Finding { silence: Some(SilenceRole::Fallback), ..self }
+    }
+
+    fn is_symptom(&self) -> bool {
+        matches!(self.silence, Some(SilenceRole::Symptom | SilenceRole::Fallback))
+    }
 }
 
 /// Puts the most important findings first, and drops the symptoms of a known cause.
 pub(crate) fn ranked(mut findings: Vec<Finding>) -> Vec<Finding> {
     if findings.iter().any(|finding| finding.silence == Some(SilenceRole::Cause)) {
-        findings.retain(|finding| finding.silence != Some(SilenceRole::Symptom));
+        findings.retain(|finding| !finding.is_symptom());
     }
 
     let mut explained = Vec::new();
@@ -179,8 +191,12 @@ pub(crate) fn ranked(mut findings: Vec<Finding>) -> Vec<Finding> {
             explained.extend_from_slice(hosts);
         }
     }
+    findings.retain(|finding| !finding.is_symptom() || !explained.contains(&finding.subject));
+
+    let specific = findings.iter().filter(|finding| finding.silence != Some(SilenceRole::Fallback));
+    let subjects = BTreeSet::from_iter(specific.map(|finding| finding.subject.clone()));
     findings.retain(|finding| {
-        finding.silence != Some(SilenceRole::Symptom) || !explained.contains(&finding.subject)
+        finding.silence != Some(SilenceRole::Fallback) || !subjects.contains(&finding.subject)
     });
 
     findings.sort_by_key(|finding| (finding.severity, finding.impact));

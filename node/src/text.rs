@@ -102,14 +102,6 @@ pub fn member_name(
     format!("{network}/{app}.{process}{ordinal}")
 }
 
-/// The length of an outage, in seconds or minutes.
-pub fn outage(length: std::time::Duration) -> String {
-    match length.as_secs() {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds => format!("{} min", seconds / 60),
-    }
-}
-
 /// Formats a number followed by `noun`, appending "s" unless the number is 1.
 pub fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

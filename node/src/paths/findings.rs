@@ -16,7 +16,7 @@ use super::report::PathKind;
 use crate::agent::AgentState;
 use crate::finding::{Finding, Impact};
 use crate::host::projection;
-use crate::text::{allow_udp, outage, some_names};
+use crate::text::{allow_udp, duration, some_names};
 
 /// The engine repeats a handshake every second, and takes an answer to the last two.
 const RTT_MAX: Duration = Duration::from_secs(2);
@@ -72,7 +72,7 @@ fn of_path(
         PathFault::SilentTunnel => {
             let what = format!(
                 "no packets have passed between this host and {id} for {}, although its agent is up",
-                outage(silent_since?.elapsed())
+                duration(silent_since?.elapsed().as_secs())
             );
             let fix = format!(
                 "allow UDP {} in both directions, or try `ethtool -K INTERFACE tx off` if it is allowed; for details, \

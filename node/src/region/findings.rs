@@ -1,6 +1,6 @@
 //! Why this host is not ready, and which other hosts are dead or misbehave. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use gossip::id::{HostId, NetworkId};
@@ -15,10 +15,12 @@ use crate::config::Config;
 use crate::finding::{Finding, Impact};
 use crate::host::projection::LocalHost;
 use crate::paths::plan::tcp_port;
-use crate::text::{allow_udp, count, outage};
+use crate::text::{allow_udp, count, duration};
 
 /// If more hosts are silent, the fault is almost certainly here.
 const LOST_HOSTS_MAX: usize = 8;
+/// How many silent hosts are reported at a time.
+const SILENT_NAMED_MAX: usize = 10;
 const MOVED: &str = "if this host has moved to another network, run `warren up --via ADDRESS`, with the public address of \
                      another host";
 
@@ -39,6 +41,7 @@ pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Find
         findings.push(finding);
     }
     findings.extend(dead_hosts(&state.here, &state.view, &state.journal.networks(), now));
+    findings.extend(silent_hosts(state, now));
     findings
 }
 
@@ -149,7 +152,7 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
         let Some(since) = host.down_since.filter(|_| shared > 0) else { continue };
         let what = format!(
             "host {id} has been dead for {}, with {} in networks that this host uses",
-            outage(now - since),
+            duration((now - since).as_secs()),
             count(shared, "member")
         );
         let remove = format!("release its addresses and ordinals with `warren hosts rm {id}`");
@@ -167,6 +170,38 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
                 .only_if(format!("{id} is gone for good"));
         }
         findings.push(finding);
+    }
+    findings
+}
+
+/// The hosts that are dead or absent, even if no container here depends on them.
+fn silent_hosts(state: &AgentState, now: Instant) -> Vec<Finding> {
+    let view = &state.view;
+    // A limited host cannot remove hosts, and an isolated one is probably the one that is cut off.
+    if state.here.limit.is_set() || view.isolated || view.seeds_unreachable || !view.complete {
+        return Vec::new();
+    }
+
+    let mut outages = BTreeMap::new();
+    for id in state.journal.host.absent.keys().filter(|id| !view.hosts.contains_key(*id)) {
+        outages.insert(id, "more than a day".to_owned());
+    }
+    for (id, host) in view.remaining_hosts().filter(|(_, host)| !host.records.host.ephemeral) {
+        if let (Liveness::Dead | Liveness::Expired, Some(since)) = (host.liveness, host.down_since) {
+            outages.insert(id, duration((now - since).as_secs()));
+        }
+    }
+
+    let mut findings = Vec::new();
+    for (id, time) in outages.into_iter().take(SILENT_NAMED_MAX) {
+        let what = format!("host {id} has not responded for {time}");
+        let command = format!("warren hosts rm {id}");
+        let fix =
+            format!("start its agent, or check the way to it; only if it is gone for good, run `{command}`");
+
+        let finding = Finding::warning("host-silent", id, what, fix).only_as_fallback();
+        findings
+            .push(finding.repaired_by(&state.here.host, command).only_if(format!("{id} is gone for good")));
     }
     findings
 }

@@ -62,6 +62,28 @@ fn the_last_host_removes_the_others_and_stays_ready() {
 }
 
 #[test]
+fn a_dead_host_without_containers_is_reported_until_it_is_removed() {
+    let lab = Lab::new("silent");
+    let calendar = Calendar::new(&lab);
+    let hosts = hosts_on(&calendar, &lab, ["a", "b"]);
+    let [a, b] = &hosts;
+    lab::start(&hosts);
+
+    let expected = ("host-silent", "host b has not responded");
+    break_and_undo(a, expected, seconds(20), || b.kill_agent(), |()| b.restart_agent());
+
+    a.wait_hosts(2);
+    break_and_repair(&[a], ("host-silent", "for 3 days"), seconds(20), || {
+        b.kill_agent();
+        a.wait_hosts(1);
+        calendar.pass(3 * DAY);
+    });
+    assert_eq!(findings(a), []);
+    let region = a.shell("warren region show").ok().stdout.clone();
+    assert!(region.lines().any(|line| line.starts_with("host b") && line.ends_with("removed")), "{region}");
+}
+
+#[test]
 fn a_host_whose_clone_has_joined_meanwhile_says_so() {
     let lab = Lab::new("clone");
     let hosts = lab.region(&["a", "b"]);
