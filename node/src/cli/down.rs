@@ -25,7 +25,7 @@ use crate::text::count;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Leave the region and remove what `warren up` created: the host's certificate and its settings, the \
+    long_about = "Leave the region and remove what `warren up` created: the host's certificate, ca.key and the settings, the \
                   services, plugins and firewall rules, and warren's networks in Docker and Podman. Their containers are disconnected, stopped \
                   ones too, and keep running. An operator's own settings and certificates are kept."
 )]
@@ -117,6 +117,9 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
         confirm(&losses(&config, &membership), args)?;
     }
 
+    let ca_key = config.state_dir.join(CA_KEY);
+    let deletes_ca_key = membership.other_hosts > 0 && ca_key.exists();
+
     let mut networks = NetworkRemoval::new(&config);
     if membership.agent_pid().is_some() {
         block_on(networks.disconnect(&config))?;
@@ -139,6 +142,12 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     settings.remove_own();
     settings.save()?;
     remove_state(&config)?;
+    if deletes_ca_key {
+        output::note(&format!(
+            "deleted {}, the key of the region's CA; if the other hosts stay, copy its backup to one of them",
+            ca_key.display()
+        ));
+    }
 
     let host = &config.host;
     let left = is_member.then(|| config.region.to_string());
