@@ -36,13 +36,29 @@ struct Readmitted {
     readmission: Readmission,
     /// Whether the host is alive, with a valid certificate.
     back: bool,
+    /// Whether its certificate was valid before the command. Such a host is not waited for.
+    was_valid: bool,
+}
+
+impl Readmitted {
+    fn state(&self) -> &'static str {
+        match (self.was_valid, self.back) {
+            (false, true) => "back, with a valid certificate",
+            (false, false) => "not connected yet; may return within 7 days",
+            (true, true) => "alive; its certificate had not expired",
+            (true, false) => {
+                "not responding, but its certificate has not expired: check its agent and its network"
+            }
+        }
+    }
 }
 
 pub fn run(client: &Client, args: &ReadmitArgs, out: &Output) -> Result<ExitCode, Error> {
+    let region: RegionDetail = client.get("/v1/region")?;
     let mut hosts = Vec::new();
     for host in &args.hosts {
         let readmission = client.post(&format!("/v1/hosts/{}/readmit", segment(host.as_str())), &())?;
-        hosts.push(Readmitted { readmission, back: false });
+        hosts.push(Readmitted { readmission, back: false, was_valid: has_valid_certificate(&region, host) });
     }
 
     let mut progress = Progress::new(output::note);
@@ -54,24 +70,24 @@ pub fn run(client: &Client, args: &ReadmitArgs, out: &Output) -> Result<ExitCode
     }
 
     out.rows(&hosts, &["HOST", "STATE"], |host| {
-        let state = if host.back {
-            "back, with a valid certificate"
-        } else {
-            "not connected yet; may return within 7 days"
-        };
-        vec![host.readmission.host.to_string(), state.to_owned()]
+        vec![host.readmission.host.to_string(), host.state().to_owned()]
     });
-    Ok(if missing == 0 { ExitCode::SUCCESS } else { ErrorKind::Unavailable.exit_code().into() })
+    let are_back = hosts.iter().all(|host| host.back);
+    Ok(if are_back { ExitCode::SUCCESS } else { ErrorKind::Unavailable.exit_code().into() })
 }
 
-/// Notes which hosts are back, and counts the others.
+/// Notes which hosts are back, and counts those that are still awaited.
 fn check(client: &Client, hosts: &mut [Readmitted]) -> Result<usize, Error> {
     let rows: Vec<HostRow> = client.get("/v1/hosts")?;
     let region: RegionDetail = client.get("/v1/region")?;
     for host in &mut *hosts {
         let name = &host.readmission.host;
         host.back = rows.iter().any(|row| row.host == *name && row.liveness == "alive")
-            && region.certificates.iter().any(|row| row.host == *name && row.expires > gossip::unix_s());
+            && has_valid_certificate(&region, name);
     }
-    Ok(hosts.iter().filter(|host| !host.back).count())
+    Ok(hosts.iter().filter(|host| !host.back && !host.was_valid).count())
+}
+
+fn has_valid_certificate(region: &RegionDetail, host: &HostId) -> bool {
+    region.certificates.iter().any(|row| row.host == *host && row.expires > gossip::unix_s())
 }

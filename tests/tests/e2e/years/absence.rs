@@ -120,4 +120,10 @@ fn the_issuer_warns_of_an_expiry_and_readmits_only_its_members() {
     let hosts = get(first, "hosts");
     assert_eq!(json!([hosts[0]["host"], hosts[0]["limit"]]), json!(["home4", ["shop"]]));
     first.wait_hosts(3);
+
+    region.cut_power(HOME);
+    let first = region.host(0);
+    first.wait_hosts(2);
+    let needless = first.shell("warren hosts readmit home4");
+    assert!(needless.code == 7 && needless.stdout.contains("has not expired"), "{needless:?}");
 }
