@@ -113,6 +113,10 @@ pub fn run(client: &Client, args: &AddArgs, out: &Output) -> Result<(), Error> {
         };
         client.get::<NetworkDetail>(&format!("/v1/networks/{network}")).map_err(explain)?;
     }
+    if let Some(host) = &args.replace {
+        replace::check_known(&region, host)?;
+    }
+
     let binary = LocalBinary::read(args.binary.as_deref())?;
     let target = SshTarget { destination: args.destination.clone(), options: args.ssh_options.clone() };
     let (mut shell, name) = (target.open(output::note)?, &args.destination);

@@ -27,7 +27,7 @@ impl Replacement<'_> {
     pub fn make_way(&self, client: &Client) -> Result<(), Error> {
         let host = self.host;
         let region: RegionDetail = client.get("/v1/region")?;
-        if !region.keys.contains_key(host) && region.revocations.iter().any(|revoked| revoked.host == *host) {
+        if is_revoked(&region, host) {
             return Ok(());
         }
 
@@ -92,6 +92,19 @@ impl Replacement<'_> {
         }
         Ok(())
     }
+}
+
+/// Fails for a mistyped name.
+pub fn check_known(region: &RegionDetail, host: &HostId) -> Result<(), Error> {
+    if !is_revoked(region, host) {
+        region.key(host)?;
+    }
+    Ok(())
+}
+
+/// Whether the region has revoked a host, and has no successor of that name.
+fn is_revoked(region: &RegionDetail, host: &HostId) -> bool {
+    !region.keys.contains_key(host) && region.revocations.iter().any(|revoked| revoked.host == *host)
 }
 
 /// Whether a lost host could issue certificates, and this host can give that right to its successor.
