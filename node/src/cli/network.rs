@@ -15,6 +15,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::host::allocation;
 use crate::host::policy::RuleMode;
+use crate::text::some_names;
 
 #[derive(Debug, clap::Args)]
 pub struct NetworkArgs {
@@ -67,7 +68,7 @@ enum NetworkCommand {
         /// The private network, by name or id
         network: IdOrName<NetworkId>,
     },
-    /// Update a network on all of its hosts; this host must have created it or have members in it
+    /// Update a network on all of its hosts; this host must have created or inherited it, or have members in it
     #[command(visible_alias = "set", group = clap::ArgGroup::new("settings").required(true).multiple(true))]
     Update {
         /// The private network, by name or id
@@ -98,7 +99,7 @@ enum NetworkCommand {
         #[arg(long, value_name = "PREFIX", group = "settings")]
         ifname_prefix: Option<IfnamePrefix>,
     },
-    /// Remove a network that was created on this host and has no members
+    /// Remove a network without members that was created on this host, or on one that is gone
     Rm {
         /// The private network, by name or id
         network: IdOrName<NetworkId>,
@@ -255,9 +256,14 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
     let by_host = detail.members_by_host.iter().map(|(host, members)| format!("{members} on {host}"));
     let by_host: Vec<String> = by_host.collect();
     let created = if detail.created_here {
-        "on this host; it exists until `warren network rm`"
+        "on this host; it exists until `warren network rm`".to_owned()
+    } else if detail.heirs.is_empty() {
+        "by its containers, or on another host".to_owned()
     } else {
-        "by its containers, or on another host"
+        format!(
+            "on a host that is gone or down; kept by {} until `warren network rm`",
+            some_names(&detail.heirs)
+        )
     };
     vec![
         format!("network    {network}"),

@@ -75,6 +75,10 @@ pub struct NetworkDetail {
     pub ula: Ipv6Net,
     /// Whether the network was created on this host. If so, it exists until it is removed here, even if empty.
     pub created_here: bool,
+    /// The hosts that keep the network, because the host that has created it is gone or down.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub heirs: Vec<HostId>,
     /// Number of live members by host.
     #[schemars(with = "BTreeMap<String, usize>")]
     pub members_by_host: BTreeMap<HostId, usize>,
@@ -305,8 +309,12 @@ fn detail(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<NetworkDetail
             *members_by_host.entry(host.clone()).or_default() += 1;
         }
     }
+
+    let keepers = state.view.remaining_hosts().filter(|(_, host)| host.records.keeps(network));
+    let heirs = keepers.filter(|(_, host)| !host.records.has_created(network));
     Ok(NetworkDetail {
         row,
+        heirs: heirs.map(|(id, _)| id.clone()).collect(),
         ula: projection::ula(network),
         created_here: state.journal.has_created(network),
         members_by_host,
