@@ -231,12 +231,9 @@ fn silent_seeds(paths: &Paths, state: &AgentState) -> Vec<Finding> {
         paths.calls.borrow().keys().filter(|seed| links.host_at_seed(seed).is_none() && !has_joined(seed))
     {
         let what = format!("the invited host at {seed} has not answered yet");
-        findings.push(Finding::warning(
-            "invited-host-silent",
-            seed,
-            what,
-            "run the command with --wait there",
-        ));
+        let fix = "run the command with --wait there, or repeat the `warren hosts add` that has failed; the calls end \
+                   within an hour";
+        findings.push(Finding::warning("invited-host-silent", seed, what, fix));
     }
     // The addresses of the relays are saved, so a host that reaches one needs no seed, even after a restart.
     let seeds = paths.silent_seeds(state);
