@@ -27,9 +27,16 @@ const EXPIRED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct HostSightings {
     clocks: Mutex<BTreeMap<HostId, ClockReading>>,
-    /// When this host was last refused because another agent has its name, and that agent's address.
-    duplicate: Mutex<Option<(Instant, SocketAddr)>>,
+    duplicate: Mutex<Option<DuplicateSighting>>,
     expired: Mutex<BTreeMap<HostId, Vec<CertificateDer<'static>>>>,
+}
+
+/// The last refusal of this host because another agent has its name.
+#[derive(Debug, Clone, Copy)]
+struct DuplicateSighting {
+    at: Instant,
+    /// The other agent's address.
+    address: SocketAddr,
 }
 
 /// Another host's clock, compared with this host's.
@@ -76,13 +83,14 @@ impl HostSightings {
     }
 
     pub(crate) fn note_duplicate(&self, address: SocketAddr) {
-        *self.duplicate.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), address));
+        let sighting = DuplicateSighting { at: Instant::now(), address };
+        *self.duplicate.lock().unwrap_or_else(PoisonError::into_inner) = Some(sighting);
     }
 
     /// The address of another agent with this host's name, if other hosts refuse this one because of it.
     pub fn duplicate(&self) -> Option<SocketAddr> {
-        let (at, address) = (*self.duplicate.lock().unwrap_or_else(PoisonError::into_inner))?;
-        (at.elapsed() < DUPLICATE_LIFETIME).then_some(address)
+        let sighting = (*self.duplicate.lock().unwrap_or_else(PoisonError::into_inner))?;
+        (sighting.at.elapsed() < DUPLICATE_LIFETIME).then_some(sighting.address)
     }
 
     pub(crate) fn note_expired(&self, host: HostId, chain: Vec<CertificateDer<'static>>) {

@@ -150,28 +150,35 @@ fn unlisted(id: &PlacementId, entry: &Entry) -> Finding {
 
 /// The findings for placements that run outside of a network that they have asked for.
 fn outsiders(report: &PlacementReport, journal: &Journal, region: &Region, here: &HostId) -> Vec<Finding> {
-    let outside =
-        |(id, Placement { name, state, networks, fix, command, .. }): (&PlacementId, &Placement)| {
-            // A plugin list without the key `orchestrator` has the allocation's id in the container's name.
-            let is_its = |e: &&Entry| {
-                e.placement.as_ref() == Some(id)
-                    || matches!(id, PlacementId::Allocation(id) if e.container.contains(id))
-            };
-            let is_in = |network: IdOrName<NetworkId>| {
-                journal.live().filter(is_its).any(|e| e.network == network.id(region))
-            };
-            let network = networks
-                .iter()
-                .find(|network| *state != PlacementState::Stopping && !network.parse().is_ok_and(is_in))?;
-
-            let what = format!("{name} runs outside of its network {network:.70}");
-            let finding = Finding::problem("network-not-joined", Impact::Containers, name, what, fix);
-            Some(match command {
-                Some(command) => finding.repaired_by(here, command).only_if(format!("{name} may be stopped")),
-                None => finding,
-            })
+    let mut findings = Vec::new();
+    for (id, placement) in report.placements.iter().flatten() {
+        let Placement { name, state, networks, fix, command, .. } = placement;
+        if *state == PlacementState::Stopping {
+            continue;
+        }
+        let Some(network) = networks.iter().find(|network| !has_joined(id, network, journal, region)) else {
+            continue;
         };
-    report.placements.iter().flatten().filter_map(outside).collect()
+
+        let what = format!("{name} runs outside of its network {network:.70}");
+        let mut finding = Finding::problem("network-not-joined", Impact::Containers, name, what, fix);
+        if let Some(command) = command {
+            finding = finding.repaired_by(here, command).only_if(format!("{name} may be stopped"));
+        }
+        findings.push(finding);
+    }
+    findings
+}
+
+fn has_joined(id: &PlacementId, network: &str, journal: &Journal, region: &Region) -> bool {
+    let Ok(network) = network.parse::<IdOrName<NetworkId>>() else { return false };
+    journal.live().any(|entry| is_member_of(entry, id) && entry.network == network.id(region))
+}
+
+fn is_member_of(entry: &Entry, id: &PlacementId) -> bool {
+    // A plugin list without the key `orchestrator` has the allocation's id in the container's name.
+    entry.placement.as_ref() == Some(id)
+        || matches!(id, PlacementId::Allocation(id) if entry.container.contains(id))
 }
 
 #[cfg(test)]
