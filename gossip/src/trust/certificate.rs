@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_renewed_after_two_thirds_of_its_lifetime() {
+    fn a_certificate_is_renewed_early_in_its_lifetime() {
         let (now, day) = (1_800_000_000, 86_400);
         let validity = Validity::after(now, 90 * day);
         assert_eq!((validity.issued(), validity.renewal()), (now, now + 5 * day));

@@ -121,7 +121,8 @@ struct TlsSection {
     /// Private key of this host. Default: `host.key` in `state_dir`.
     key: Option<PathBuf>,
     /// Lifetime of the certificates that this host issues, in seconds, 10 to 315360000. Default: 90 days. Hosts
-    /// renew theirs after two thirds of that time.
+    /// renew theirs when 85 days are left, but after an eighteenth of that time at the earliest, and after two thirds at
+    /// the latest.
     lifetime_s: Option<u64>,
 }
 
