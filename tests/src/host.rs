@@ -233,12 +233,21 @@ impl Host {
         let raw = self.engine_pid().unwrap_or_else(|| panic!("no engine on {}", self.name));
         let pid = Pid::from_raw(raw).expect("a process has a pid");
         kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine on {}: {e}", self.name));
-        eventually(seconds(10), "the engine has exited", || {
-            // The engine may still be a zombie if its parent has not reaped it yet.
-            let stat = fs::read_to_string(format!("/proc/{raw}/stat")).unwrap_or_default();
-            want(stat.is_empty() || stat.contains(") Z "), stat)
-        });
+        wait_for_engine_exit(raw);
         raw
+    }
+
+    /// Kills the agent and its engine, as a power cut would.
+    #[track_caller]
+    pub fn kill_all(&self) {
+        let engine = self.engine_pid().and_then(Pid::from_raw);
+        self.kill_agent();
+
+        if let Some(engine) = engine {
+            // This fails if the engine has no interfaces, and has exited with its agent.
+            _ = kill_process(engine, Signal::KILL);
+            wait_for_engine_exit(engine.as_raw_nonzero().get());
+        }
     }
 
     /// Sends SIGTERM and returns the exit code.
@@ -465,4 +474,13 @@ fn wait_for_exit(child: &mut Child) -> Option<i32> {
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[track_caller]
+fn wait_for_engine_exit(engine_pid: i32) {
+    eventually(seconds(10), "the engine has exited", || {
+        // The engine may still be a zombie if its parent has not reaped it yet.
+        let stat = fs::read_to_string(format!("/proc/{engine_pid}/stat")).unwrap_or_default();
+        want(stat.is_empty() || stat.contains(") Z "), stat)
+    });
 }

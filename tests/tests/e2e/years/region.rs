@@ -121,10 +121,7 @@ impl<'a> Region<'a> {
     }
 
     pub fn cut_power(&mut self, place: usize) {
-        self.host(place).kill_agent();
-        if self.host(place).engine_pid().is_some() {
-            self.host(place).kill_engine();
-        }
+        self.host(place).kill_all();
         self.machines[place].is_away = true;
         if let Some(web) = self.machines[place].web.take() {
             web.container.destroy();
