@@ -14,7 +14,7 @@ use gossip::{Identity, unix_s};
 
 use super::Certificates;
 use super::names::HostNames;
-use super::readmission::readmit;
+use super::readmission::{WaitingHosts, readmit};
 use super::renewal::{CertificateRequest, renew_certificate};
 use crate::agent::{Handle, Registry, TICK, interval};
 use crate::clocks::accepted_time_s;
@@ -162,14 +162,8 @@ impl Issuer {
                 })?;
                 let present = host.clone();
                 let waiting = certificates.waiting.clone();
-                let checked = self.handle.change(move |local| match unix_s() > present.validity.to {
-                    true => waiting.check(local, &identity, &present),
-                    false => HostNames { local, identity: &identity }.claim_name(
-                        present.host,
-                        present.key,
-                        present.limit,
-                    ),
-                });
+                let checked =
+                    self.handle.change(move |local| check_renewal(local, &identity, &waiting, present));
                 checked.await.map_err(failed)??;
                 (host.host, host.key, host.limit)
             }
@@ -189,6 +183,25 @@ impl Issuer {
         let vxlan_port = Some(certificates.config.underlay.vxlan_port);
         Ok(IssuedCertificate { chain, statements: trust.statements(), seeds, vxlan_port, is_remote: false })
     }
+}
+
+/// Decides whether a genuine certificate is renewed.
+fn check_renewal(
+    local: &mut HostState,
+    identity: &Identity,
+    waiting: &WaitingHosts,
+    present: HostCertificate,
+) -> Result<(), JoinRefused> {
+    let now = unix_s();
+    if now > present.validity.to {
+        return waiting.check(local, identity, &present);
+    }
+
+    HostNames { local, identity }.claim_name(present.host, present.key, present.limit)?;
+    if now < present.validity.from {
+        local.journal_mut().host.invitations.note_premature(present.key, present.validity);
+    }
+    Ok(())
 }
 
 /// Stores what the view will forget: which names are free, and that an issuer would renew this host's certificate.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gossip::invitation::{IssuedCertificate, JoinRefused};
 use gossip::trust::certificate::CertificateDer;
 use gossip::trust::statement::{self, Signed};
-use gossip::{Limit, unix_s};
+use gossip::{Identity, Limit, unix_s};
 use rand::seq::SliceRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -110,7 +110,7 @@ async fn renew(certificates: &Certificates, handle: &Handle) -> Result<(), Strin
         tracing::debug!(%issuer, "asking for a new certificate");
         let issued = handle.ask(&issuer, &request, ISSUE_TIMEOUT).await;
         let replaced = issued.and_then(|issued| {
-            let issued = issued.map_err(|refusal| refusal.to_string())?;
+            let issued = issued.map_err(|refusal| explain(&refusal, identity))?;
             identity.trust.merge(&issued.statements).map_err(|error| error.to_string())?;
             certificates.replace(issued.chain).map_err(|error| error.message)
         });
@@ -120,4 +120,12 @@ async fn renew(certificates: &Certificates, handle: &Handle) -> Result<(), Strin
         }
     }
     Err(why)
+}
+
+/// An issuer has no refusal of its own for an expired certificate, because older agents could not read it.
+fn explain(refusal: &JoinRefused, identity: &Identity) -> String {
+    if *refusal == JoinRefused::Altered && identity.certificate().validity.to < unix_s() {
+        return "this host has not been readmitted".to_owned();
+    }
+    refusal.to_string()
 }

@@ -7,7 +7,7 @@ use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::{JoinRefused, JoinRequest};
 use gossip::stand_in::is_stand_in;
-use gossip::trust::certificate::CLOCK_SLACK_S;
+use gossip::trust::certificate::{CLOCK_SLACK_S, Validity};
 use gossip::trust::key::VerifyingKey;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,8 @@ const KEPT_S: i64 = 7 * 86_400;
 const EPHEMERAL_MAX: usize = 64;
 /// How long a readmitted host has to come back.
 const READMISSION_S: i64 = 7 * 86_400;
+/// How many premature certificates of one key are remembered.
+const PREMATURE_MAX: usize = 4;
 
 /// Invitations by their public key, and the owners of host names.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -43,6 +45,10 @@ pub struct Invitations {
     /// The keys whose expired certificates this host renews, each with the time of its readmission.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     readmitted: BTreeMap<VerifyingKey, i64>,
+    /// The periods of certificates that this host has renewed before they were valid, by key. If its clock was behind, the
+    /// new certificates end with that error, and their hosts need no operator to renew them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    premature: BTreeMap<VerifyingKey, Vec<ValidPeriod>>,
     /// The expiry of this host's certificate when the region last had an issuer. It tells a region that has lost its
     /// issuers from one whose operator issues certificates by hand.
     #[serde(default)]
@@ -85,6 +91,13 @@ impl OpenInvitation {
     }
 }
 
+/// When a certificate is valid, in seconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct ValidPeriod {
+    from: i64,
+    to: i64,
+}
+
 /// Whether a readmission of this time applies now.
 fn is_in_force(since: i64, now: i64) -> bool {
     (since - CLOCK_SLACK_S..since + READMISSION_S).contains(&now)
@@ -100,12 +113,18 @@ impl Invitations {
     pub fn has_obsolete(&self, now: i64) -> bool {
         self.open.values().any(|invitation| invitation.is_obsolete(now))
             || self.readmitted.values().any(|since| !is_in_force(*since, now))
+            || self.premature.values().flatten().any(|period| period.to < now)
     }
 
     /// Forgets old invitations and readmissions, and those of a wrong clock.
     pub fn forget_obsolete(&mut self, now: i64) {
         self.open.retain(|_, invitation| !invitation.is_obsolete(now));
         self.readmitted.retain(|_, since| is_in_force(*since, now));
+
+        for periods in self.premature.values_mut() {
+            periods.retain(|period| now <= period.to);
+        }
+        self.premature.retain(|_, periods| !periods.is_empty());
     }
 
     /// Whether a host could join now.
@@ -119,9 +138,21 @@ impl Invitations {
         now + READMISSION_S
     }
 
+    /// Notes that a key gives up a certificate that is not valid yet. It keeps the right that this certificate has given it.
+    pub fn note_premature(&mut self, key: VerifyingKey, validity: Validity) {
+        let period = ValidPeriod { from: validity.from, to: validity.to };
+        let periods = self.premature.entry(key).or_default();
+        if !periods.contains(&period) {
+            periods.insert(0, period);
+            periods.truncate(PREMATURE_MAX);
+        }
+    }
+
     /// Whether a key may renew its expired certificate.
     pub fn is_readmitted(&self, key: &VerifyingKey, now: i64) -> bool {
+        let mut periods = self.premature.get(key).into_iter().flatten();
         self.readmitted.get(key).is_some_and(|since| is_in_force(*since, now))
+            || periods.any(|period| (period.from..=period.to).contains(&now))
     }
 
     /// Records that a name belongs to a key, which has this limit.
@@ -366,6 +397,22 @@ mod tests {
             invitations.forget_obsolete(NOW);
             assert_eq!(invitations, Invitations::default());
         }
+    }
+
+    #[test]
+    fn a_premature_certificate_readmits_its_key_only_while_it_would_be_valid() {
+        let key = VerifyingKey([1; 32]);
+        let mut invitations = Invitations::default();
+        invitations.note_premature(key, Validity { from: NOW, to: NOW + 100 });
+        invitations.forget_obsolete(NOW - 1000);
+
+        let times = [NOW - 1, NOW, NOW + 100, NOW + 101];
+        assert_eq!(times.map(|now| invitations.is_readmitted(&key, now)), [false, true, true, false]);
+        assert!(!invitations.is_readmitted(&VerifyingKey([2; 32]), NOW));
+
+        assert!(invitations.has_obsolete(NOW + 101));
+        invitations.forget_obsolete(NOW + 101);
+        assert_eq!(invitations, Invitations::default());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use tests::calendar::DAY;
 use tests::findings::{break_and_undo, run_repair, wait_for_finding, wait_for_no_finding};
 use tests::{Lab, eventually, seconds, want};
 
-use super::faults::{Event, STILL_OURS};
+use super::faults::{Event, STILL_OURS, WrongClock};
 use super::region::{HOME, Region, get};
 
 #[test]
@@ -52,6 +52,14 @@ fn a_wrong_clock_is_named_on_all_hosts_and_signs_no_authority() {
         want(first.metric("warren_key_rotations_total", &[]) > rotations, ())
     });
     region.wait_until_whole(&[]);
+}
+
+#[test]
+fn certificates_from_clocks_that_were_all_behind_need_no_readmission() {
+    let lab = Lab::new("behind");
+    let mut region = Region::new(&lab);
+    let clock = WrongClock { ahead_days: -730, begins_at_boot: false, ends_at_boot: true };
+    region.live_through(Event::AllClocksWrong(clock));
 }
 
 #[test]

@@ -129,10 +129,13 @@ impl Region<'_> {
             self.start_container(*place);
         } else {
             let wrong_now = self.calendar.now_s() + clock.ahead_days * DAY;
-            eventually(seconds(30), "the issuer has a certificate for the wrong time", || {
-                let expires = get(self.host(self.issuer), "status")["certificate_expires"].as_i64().unwrap();
-                want((80..=90).contains(&((expires - wrong_now) / DAY)), expires)
-            });
+            // Under clocks that are ahead, the other hosts' certificates may have expired.
+            for place in places.iter().filter(|place| clock.ahead_days < 0 || **place == self.issuer) {
+                eventually(seconds(30), "the host has a certificate for the wrong time", || {
+                    let expires = get(self.host(*place), "status")["certificate_expires"].as_i64().unwrap();
+                    want((80..=90).contains(&((expires - wrong_now) / DAY)), expires)
+                });
+            }
         }
         self.set_clocks(places, 0, clock.ends_at_boot);
     }
