@@ -373,7 +373,7 @@ async fn a_host_stays_expired_for_as_long_as_chitchat_stores_it() {
     let view = region.after(Duration::from_millis(100));
     assert_eq!(view.hosts[&"b".parse::<HostId>().unwrap()].liveness, Liveness::Expired);
 
-    region.seen.remove(0);
+    region.seen.retain(|seen| seen.node_id != "b");
     let view = region.after(Duration::from_millis(100));
     assert!(view.hosts.keys().map(HostId::as_str).eq(["a", "c"]));
 }
