@@ -361,6 +361,12 @@ impl Cluster {
         self.model.expect_new_keys(host, clock.now_ms());
     }
 
+    /// Whether a member still has a key that was in use before its host's clock was set back.
+    pub fn has_outdated_keys(&self) -> bool {
+        let mut members = self.model.members.values();
+        members.any(|member| member.has_outdated_key(self.hosts[member.host].clock.now_ms()))
+    }
+
     /// Starts a key rotation for all members of a host.
     pub fn rotate_keys(&mut self, host: usize) -> anyhow::Result<()> {
         let agent = running_agent(&mut self.hosts, host)?;

@@ -22,6 +22,8 @@ use crate::run_log::RunLog;
 const STEP: Duration = Duration::from_secs(1);
 /// How often to check whether the region is quiet.
 const SETTLE_STEP: Duration = Duration::from_millis(250);
+/// How long agents get to replace outdated keys, one member after the other.
+const NEW_KEYS_TIME: Duration = Duration::from_secs(60);
 /// How long a quiet region has to stay quiet.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Time for repairs after a kernel fault: up to 30 s for an audit of all networks, and up to 30 s of backoff after an
@@ -132,8 +134,8 @@ impl Runner {
         invariants::check_all(&mut self.cluster)
     }
 
-    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes.
-    async fn settle(&mut self) -> anyhow::Result<()> {
+    /// Waits until the region is quiet, for a limited time after the last fault.
+    async fn wait_until_quiet(&mut self) -> anyhow::Result<()> {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);
         while let Err(violation) = self.check_quiet() {
@@ -151,7 +153,31 @@ impl Runner {
             sleep(SETTLE_STEP).await;
             self.check()?;
         }
+        Ok(())
+    }
+
+    /// Gives agents time to replace the keys that a step of the clock has outdated. That needs a quiet region, and disturbs it.
+    async fn wait_for_new_keys(&mut self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + NEW_KEYS_TIME;
+        while self.cluster.has_outdated_keys() && Instant::now() < deadline {
+            sleep(SETTLE_STEP).await;
+            self.check()?;
+        }
+
+        // An agent misses a step while it is stopped.
+        self.cluster.model.members.values_mut().for_each(|member| member.latest_clock_ms = 0);
+        self.disturbed_at = Instant::now();
+        self.wait_until_quiet().await
+    }
+
+    /// Waits until the region is quiet, then checks that it stays quiet and that no kernel changes.
+    async fn settle(&mut self) -> anyhow::Result<()> {
+        self.wait_until_quiet().await?;
         self.settled_after.push(self.disturbed_at.elapsed());
+        if self.cluster.has_outdated_keys() {
+            self.wait_for_new_keys().await?;
+        }
+
         let kernels = QuietKernels::watch(&self.cluster);
         sleep(QUIET_TIME).await;
         invariants::check_all(&mut self.cluster)?;

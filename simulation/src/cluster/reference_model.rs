@@ -73,7 +73,7 @@ pub struct ExpectedMember {
     pub attached_at: Instant,
     /// How many times its address or ordinal has changed.
     pub moves: usize,
-    /// The latest time that its host's clock has shown before a jump, in milliseconds since 1970.
+    /// The latest time that its host's clock has shown under its key before a jump, in milliseconds since 1970.
     pub latest_clock_ms: u64,
     /// Whether a new key was ever requested for it, or its host's clock was set back far enough to need one.
     pub may_change_key: bool,
@@ -81,6 +81,13 @@ pub struct ExpectedMember {
     pub key_changes: usize,
     /// A detach has started or failed, so the member may or may not exist.
     pub leaving: bool,
+}
+
+impl ExpectedMember {
+    /// Whether peers may ignore its handshakes, because its key has seen a much later time than this one.
+    pub fn has_outdated_key(&self, now_ms: u64) -> bool {
+        self.latest_clock_ms > now_ms + REKEY_AFTER_MS
+    }
 }
 
 /// Why a member ended.
@@ -242,7 +249,7 @@ impl ReferenceModel {
     /// Allows new keys for the members whose host has set its clock back by more than WireGuard tolerates.
     pub fn expect_new_keys(&mut self, host: usize, now_ms: u64) {
         for member in self.members.values_mut().filter(|member| member.host == host) {
-            member.may_change_key |= member.latest_clock_ms > now_ms + REKEY_AFTER_MS;
+            member.may_change_key |= member.has_outdated_key(now_ms);
         }
     }
 

@@ -55,7 +55,8 @@ pub fn check_moves(cluster: &mut Cluster) -> anyhow::Result<()> {
 pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
     for (id, member) in &mut cluster.model.members {
         let Some(state) = cluster.hosts[member.host].agent_state() else { continue };
-        let Some(key) = state.journal.get(id).map(|entry| entry.public_key) else { continue };
+        let Some(entry) = state.journal.get(id) else { continue };
+        let key = entry.public_key;
         if key != member.entry.public_key {
             ensure!(
                 member.may_change_key,
@@ -63,6 +64,7 @@ pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
                 member.entry.public_key
             );
             member.former_key = Some(std::mem::replace(&mut member.entry.public_key, key));
+            member.latest_clock_ms = entry.key_since_ms;
             member.key_changes += 1;
         }
     }
