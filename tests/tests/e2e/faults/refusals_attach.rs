@@ -230,11 +230,14 @@ fn attach_refuses_taken_names_addresses_and_ordinals() {
 fn assert_host_conflict(lab: &Lab, host: &Host, words: &[&str], free: impl FnOnce()) {
     let container = host.container("blocked");
     container.attach(PN, AP, &[]).refused(6, words);
-    let left: Vec<String> =
-        lab.left().into_iter().filter(|w| w.contains("blocked") || w.contains("/b/")).collect();
-    // Ignore `vx9`, the conflicting link that the test itself created.
-    let ours: Vec<&String> = left.iter().filter(|what| !what.contains("vx9")).collect();
-    assert!(ours.is_empty(), "{ours:?}");
+    // The refusal does not wait until the member's file is deleted.
+    eventually(seconds(5), "the attach has left nothing behind", || {
+        let mut left = lab.left();
+        // Ignore `vx9`, the conflicting link that the test itself created.
+        left.retain(|what| (what.contains("blocked") || what.contains("/b/")) && !what.contains("vx9"));
+        want(left.is_empty(), left)
+    });
+
     free();
     let member = container.join(PN, AP, "web");
     let _echo = container.echo(PORT);
