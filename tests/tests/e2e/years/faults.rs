@@ -7,7 +7,7 @@ use tests::{eventually, seconds, want};
 use super::region::{HOME, Region, checked_findings, get};
 
 /// Any absence up to this many days is harmless.
-const HARMLESS_DAYS: i64 = 80;
+pub const HARMLESS_DAYS: i64 = 80;
 /// What the operator knows about hosts that come back after longer.
 pub const STILL_OURS: &str = "these hosts are still yours";
 

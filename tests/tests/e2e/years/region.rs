@@ -13,6 +13,8 @@ use tests::traffic::Echo;
 use tests::wait::clock;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
+use super::faults::HARMLESS_DAYS;
+
 /// The place of the limited host among the machines.
 pub const HOME: usize = 3;
 /// The rules allow the first port, and not the second.
@@ -204,8 +206,9 @@ impl<'a> Region<'a> {
             found.retain(|finding| finding.severity == Severity::Problem || finding.code == "host-absent");
 
             let days_left = (status["certificate_expires"].as_i64().unwrap() - now) / DAY;
-            let is_well =
-                status["hosts"] == json!({ "alive": 4 }) && found.is_empty() && (0..=90).contains(&days_left);
+            // A host that has just returned must renew its certificate, so that its next absence is harmless too.
+            let is_renewed = (HARMLESS_DAYS..=90).contains(&days_left);
+            let is_well = status["hosts"] == json!({ "alive": 4 }) && found.is_empty() && is_renewed;
             want(
                 is_well,
                 (host.name(), &status["hosts"], days_left, &status["problems"], &status["warnings"]),
