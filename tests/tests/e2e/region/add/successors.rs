@@ -19,6 +19,8 @@ fn one_command_replaces_the_first_host() {
     let new = bare(&b, Init::Systemd, "fresh");
     new.connect(&lab, 3);
     let command = "hosts add --replace host-a root@192.0.2.3";
+    b.warren("hosts add --replace hots-a root@192.0.2.3").refused(4, &["has no host hots-a"]);
+    new.run("test ! -e /usr/local/bin/warren").ok();
     b.warren(command).refused(6, &["host-a is alive"]);
     drop(a);
     eventually(seconds(30), "the status names the command", || {
@@ -45,6 +47,9 @@ fn one_command_replaces_the_first_host() {
         json!([shop["forward"], shop["domains"], shop["rules"]]),
         json!([false, ["example.lan"], "enforce"])
     );
+
+    let down = b.warren("down --yes");
+    assert!(down.ok().stderr.contains("deleted /var/lib/warren/ca.key"), "{down:?}");
 }
 
 #[test]
