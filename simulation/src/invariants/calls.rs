@@ -12,6 +12,8 @@ use crate::cluster::{AttachResult, Cluster};
 
 /// Time allowed for trying five unresponsive coordinators, excluding the stabilization period of a new coordinator.
 const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
+/// For so many stabilization periods after its join, a restarted agent repeats an allocation instead of giving up.
+const STARTUP_PERIODS: u32 = 4;
 /// Time allowed for setting up a member: 250 ms to wait for other hosts, plus 500 ms to create the interfaces.
 /// Operations on an in-memory kernel take no time.
 const CREATION: Duration = Duration::from_millis(3 * 250);
@@ -50,11 +52,21 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     let joined = cluster.model.joined(&host.label()).filter(|joined| *joined <= attach.began + WHOLE_CALL);
     match joined {
         Some(joined) if !host.kernel_may_be_faulty(attach.began) => {
-            let until_joined = joined.max(attach.began) - attach.began;
-            until_joined + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
+            let until_last_attempt = last_attempt(cluster, attach, joined) - attach.began;
+            until_last_attempt + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
         }
         _ => WHOLE_CALL + CREATION + written,
     }
+}
+
+/// When the last attempt of an attach may begin. Soon after a restart, a chosen address waits for a coordinator that may
+/// be off, where it would otherwise be refused.
+fn last_attempt(cluster: &Cluster, attach: &AttachResult, joined: Instant) -> Instant {
+    let has_restarted = cluster.hosts[attach.host].starts.len() > 1;
+    if has_restarted && attach.has_chosen_address {
+        return attach.began.max(joined + STARTUP_PERIODS * cluster.timings.stabilization);
+    }
+    attach.began.max(joined)
 }
 
 fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {
