@@ -28,6 +28,7 @@ scenarios! {
     drained_host: "drained-host" "4";
     flapping_host: "flapping-host" "5";
     lost_seeds: "lost-seeds" "6";
+    narrow_recovery: "narrow-recovery" "12";
     replaced_machine: "replaced-machine" "5";
     replaced_offline: "replaced-offline" "5";
     kernel_faults: "kernel-faults" "4";
@@ -59,7 +60,10 @@ fn seeds_that_once_failed_pass() {
         "26", "71", "120", "166", "243", "266", "289", "392", "457", "566", "693", "743", "781", "795",
         "926", "961", "1126", "1265", "1319", "1350",
     ];
-    let any = ["10", "124", "143", "249", "331", "450", "571", "587", "668", "926", "1190", "1374", "1771"];
+    let any = [
+        "10", "124", "143", "208", "249", "331", "349", "450", "571", "587", "668", "926", "1190", "1374",
+        "1771",
+    ];
     std::thread::scope(|scope| {
         scope.spawn(|| any.map(|seed| assert_passes(&["--seed", seed])));
         assert_passes(&["--seed", "9", "--hosts", "25"]);

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
@@ -18,6 +20,9 @@ use crate::error::Error;
 use crate::host::allocation::{DEFAULT_SUBNET, vni_candidate};
 use crate::host::model::Entry;
 use crate::host::{EventKind, HostState, projection};
+
+/// How many hosts are asked at once, after one has not answered.
+const ASKED_MAX: usize = 64;
 
 /// List my members that are in your view.
 #[derive(Serialize, Deserialize)]
@@ -91,23 +96,40 @@ impl<K: Kernel> Recovery<K> {
         search.map(|search| search.detached.insert(member.clone())).is_some()
     }
 
-    /// Requests this host's member records from a random live host, until one responds.
+    /// Requests this host's member records from live hosts, until one responds.
     async fn ask_other_hosts(self: Arc<Self>) -> Result<(), Error> {
         let mut tick = interval(TICK);
         while self.lock().is_some() {
             tick.tick().await;
-            let choose = |local: &mut HostState| {
-                let hosts =
-                    local.live_hosts().filter(|(_, host)| local.gossiped.complete && !host.is_limited());
-                hosts.map(|(host, _)| host.clone()).choose(&mut rand::rng())
-            };
-            if let Some(host) = self.handle.change(choose).await?
-                && let Ok(remembered) = self.handle.ask(&host, &ListMyMembers, TICK).await
-            {
+            let chosen = self.handle.change(|local| witnesses(local).choose(&mut rand::rng())).await?;
+            let Some(host) = chosen else { continue };
+
+            let mut remembered = self.handle.ask(&host, &ListMyMembers, TICK).await.ok();
+            if remembered.is_none() {
+                tracing::debug!(%host, "no answer about this host's members, asking more hosts");
+                remembered = self.ask_many_hosts().await?;
+            }
+            if let Some(remembered) = remembered {
                 self.clone().recover(remembered).await?;
             }
         }
         Ok(())
+    }
+
+    /// The first answer of several hosts. In a partition, most live hosts may be known only from the gossip of others.
+    async fn ask_many_hosts(&self) -> Result<Option<Vec<PublishedMember>>, Error> {
+        let hosts = self.handle.change(|local| witnesses(local).sample(&mut rand::rng(), ASKED_MAX)).await?;
+        let mut answers = FuturesUnordered::new();
+        for host in &hosts {
+            answers.push(self.handle.ask(host, &ListMyMembers, TICK));
+        }
+
+        while let Some(answer) = answers.next().await {
+            if let Ok(remembered) = answer {
+                return Ok(Some(remembered));
+            }
+        }
+        Ok(None)
     }
 
     /// Recovers members that appear in the region's records and whose interfaces still exist, and removes all of
@@ -182,6 +204,12 @@ impl<K: Kernel> Recovery<K> {
     fn lock(&self) -> MutexGuard<'_, Option<Search>> {
         self.search.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The hosts that may be asked for this host's members.
+fn witnesses(local: &HostState) -> impl Iterator<Item = HostId> {
+    let hosts = local.live_hosts().filter(|(_, host)| local.gossiped.complete && !host.is_limited());
+    hosts.map(|(host, _)| host.clone())
 }
 
 fn rebuild_entry(

@@ -299,6 +299,20 @@ pub(super) fn lost_seeds(Size { hosts, .. }: Size) -> Vec<Operation> {
     .concat()
 }
 
+/// One host, which is no seed, passes on the heartbeats of all others. So they count as alive, but are out of reach.
+pub(super) fn narrow_recovery(Size { hosts, .. }: Size) -> Vec<Operation> {
+    let last = hosts - 1;
+    let mut operations = start(0..hosts);
+    operations.extend([Attach(last, WEB), Settle]);
+
+    // An agent may ask the right host by chance.
+    for _ in 0..3 {
+        let partition = Partition(vec![(0..last - 1).collect(), vec![last]]);
+        operations.extend([partition, RestartWithoutState(last), seconds(20), Reconnect, Settle]);
+    }
+    operations
+}
+
 pub(super) fn replaced_machine(Size { hosts, .. }: Size) -> Vec<Operation> {
     let next = hosts;
     [
