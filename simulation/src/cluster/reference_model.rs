@@ -41,8 +41,6 @@ pub struct AttachResult {
     pub began: Instant,
     /// When the call ended, or the current time if it is still pending.
     pub ended: Instant,
-    /// Whether the caller chose the address.
-    pub has_chosen_address: bool,
     /// Why it failed.
     pub error: Option<Error>,
 }
@@ -321,8 +319,7 @@ impl ReferenceModel {
         let attach = |call: &PendingCall| match call {
             PendingCall::Attach(attach) => {
                 let AttachCall { host, began, .. } = **attach;
-                let has_chosen_address = attach.request.options.address.is_some();
-                Some(AttachResult { host, began, ended: Instant::now(), has_chosen_address, error: None })
+                Some(AttachResult { host, began, ended: Instant::now(), error: None })
             }
             PendingCall::Detach { .. } | PendingCall::RotateKeys { .. } => None,
         };
@@ -414,8 +411,7 @@ impl ReferenceModel {
         let label = hosts[host].label();
         let took = ended - began;
         let error = result.as_ref().err().cloned();
-        let has_chosen_address = request.options.address.is_some();
-        self.finished_attaches.push(AttachResult { host, began, ended, has_chosen_address, error });
+        self.finished_attaches.push(AttachResult { host, began, ended, error });
         match result {
             Ok(entry) => {
                 let id = entry.member.clone();

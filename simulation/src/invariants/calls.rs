@@ -59,11 +59,11 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     }
 }
 
-/// When the last attempt of an attach may begin. Soon after a restart, a chosen address waits for a coordinator that may
-/// be off, where it would otherwise be refused.
+/// When the last attempt of an attach may begin. Soon after a restart, an attach waits for the successor of a
+/// coordinator, where it would otherwise be refused.
 fn last_attempt(cluster: &Cluster, attach: &AttachResult, joined: Instant) -> Instant {
     let has_restarted = cluster.hosts[attach.host].starts.len() > 1;
-    if has_restarted && attach.has_chosen_address {
+    if has_restarted {
         return attach.began.max(joined + STARTUP_PERIODS * cluster.timings.stabilization);
     }
     attach.began.max(joined)
