@@ -46,7 +46,7 @@ pub const SCENARIOS: &[Scenario] = scenarios![
     "full-network", 2, scripts::full_network, "all 1,022 addresses of a network are taken";
     "flapping-host", 5, scripts::flapping_host, "a host crashes and returns repeatedly";
     "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
-    "narrow-recovery", 16, scripts::narrow_recovery, "a host loses its state directory while it reaches only one other";
+    "partitioned-recovery", 16, scripts::partitioned_recovery, "a host loses its state directory while it reaches only one other";
     "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
     "replaced-offline", 5, scripts::replaced_offline, "a new machine whose clock is behind replaces a lost one, and starts offline";
     "kernel-faults", 4, scripts::kernel_faults, "another program changes kernel objects, and kernel operations fail";

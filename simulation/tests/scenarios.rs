@@ -28,7 +28,7 @@ scenarios! {
     drained_host: "drained-host" "4";
     flapping_host: "flapping-host" "5";
     lost_seeds: "lost-seeds" "6";
-    narrow_recovery: "narrow-recovery" "12";
+    partitioned_recovery: "partitioned-recovery" "12";
     replaced_machine: "replaced-machine" "5";
     replaced_offline: "replaced-offline" "5";
     kernel_faults: "kernel-faults" "4";

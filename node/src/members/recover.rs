@@ -101,7 +101,7 @@ impl<K: Kernel> Recovery<K> {
         let mut tick = interval(TICK);
         while self.lock().is_some() {
             tick.tick().await;
-            let chosen = self.handle.change(|local| witnesses(local).choose(&mut rand::rng())).await?;
+            let chosen = self.handle.change(|local| askable_hosts(local).choose(&mut rand::rng())).await?;
             let Some(host) = chosen else { continue };
 
             let mut remembered = self.handle.ask(&host, &ListMyMembers, TICK).await.ok();
@@ -118,7 +118,8 @@ impl<K: Kernel> Recovery<K> {
 
     /// The first answer of several hosts. In a partition, most live hosts may be known only from the gossip of others.
     async fn ask_many_hosts(&self) -> Result<Option<Vec<PublishedMember>>, Error> {
-        let hosts = self.handle.change(|local| witnesses(local).sample(&mut rand::rng(), ASKED_MAX)).await?;
+        let hosts =
+            self.handle.change(|local| askable_hosts(local).sample(&mut rand::rng(), ASKED_MAX)).await?;
         let mut answers = FuturesUnordered::new();
         for host in &hosts {
             answers.push(self.handle.ask(host, &ListMyMembers, TICK));
@@ -207,7 +208,7 @@ impl<K: Kernel> Recovery<K> {
 }
 
 /// The hosts that may be asked for this host's members.
-fn witnesses(local: &HostState) -> impl Iterator<Item = HostId> {
+fn askable_hosts(local: &HostState) -> impl Iterator<Item = HostId> {
     let hosts = local.live_hosts().filter(|(_, host)| local.gossiped.complete && !host.is_limited());
     hosts.map(|(host, _)| host.clone())
 }

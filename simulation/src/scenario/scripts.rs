@@ -300,7 +300,7 @@ pub(super) fn lost_seeds(Size { hosts, .. }: Size) -> Vec<Operation> {
 }
 
 /// One host, which is no seed, passes on the heartbeats of all others. So they count as alive, but are out of reach.
-pub(super) fn narrow_recovery(Size { hosts, .. }: Size) -> Vec<Operation> {
+pub(super) fn partitioned_recovery(Size { hosts, .. }: Size) -> Vec<Operation> {
     let last = hosts - 1;
     let mut operations = start(0..hosts);
     operations.extend([Attach(last, WEB), Settle]);
