@@ -14,11 +14,12 @@ mod tampering;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -123,7 +124,7 @@ impl MemoryNetwork {
             counters: Arc::default(),
             identity: OnceLock::new(),
         });
-        let mut shared = lock(&self.network.shared);
+        let mut shared = self.network.shared.lock();
         shared.agents.insert(address, agent.clone());
         shared.homes.insert(address, self.shard);
         drop(shared);
@@ -179,17 +180,17 @@ impl MemoryNetwork {
     }
 
     fn links<T>(&self, change: impl FnOnce(&mut Links) -> T) {
-        change(&mut lock(&self.network.shared).links);
+        change(&mut self.network.shared.lock().links);
     }
 }
 
 impl Network {
     fn agent(&self, at: SocketAddr) -> Option<Arc<Agent>> {
-        lock(&self.shared).agents.get(&at).cloned()
+        self.shared.lock().agents.get(&at).cloned()
     }
 
     fn travel(&self, journey: Transfer) -> Arrivals {
-        lock(&self.shared).links.travel(Instant::now(), journey, &mut rand::rng())
+        self.shared.lock().links.travel(Instant::now(), journey, &mut rand::rng())
     }
 
     /// Sends a message to its receiver.
@@ -205,7 +206,7 @@ impl Network {
     }
 
     fn home(&self, of: SocketAddr) -> Option<usize> {
-        if self.shards.len() == 1 { Some(0) } else { lock(&self.shared).homes.get(&of).copied() }
+        if self.shards.len() == 1 { Some(0) } else { self.shared.lock().homes.get(&of).copied() }
     }
 }
 
@@ -327,7 +328,7 @@ impl Drop for MemoryWire {
         let agent = self.agent.clone();
         // All shards share the map of agents, so change it only while they are idle.
         self.network.in_all_shards(agent.shard, move |network| {
-            let agents = &mut lock(&network.shared).agents;
+            let agents = &mut network.shared.lock().agents;
             if agents.get(&agent.address).is_some_and(|there| Arc::ptr_eq(there, &agent)) {
                 agents.remove(&agent.address);
             }
@@ -448,8 +449,4 @@ impl MemoryWire {
         self.agent.counters.message("in", "response", bytes);
         Ok(answer)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

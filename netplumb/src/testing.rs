@@ -5,9 +5,10 @@ mod refusals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::Error;
 use crate::kernel::{
@@ -195,7 +196,7 @@ impl MemoryKernel {
     }
 
     fn host(&self) -> MutexGuard<'_, MemoryHost> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

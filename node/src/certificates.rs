@@ -14,7 +14,7 @@ pub mod statements;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use gossip::Limit;
 use gossip::id::HostId;
@@ -24,6 +24,7 @@ use gossip::trust::certificate::{CertificateDer, Validity, all_from_pem_file, fi
 use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
+use parking_lot::Mutex;
 
 pub use self::issuer::{InvitationTerms, Issuer, NewInvitation};
 pub(crate) use self::names::HostNames;
@@ -271,7 +272,7 @@ impl Certificates {
 
     /// Remembers why the last renewal failed, for [`check`](Self::check). Returns whether the one before had succeeded.
     pub fn set_renewal_error(&self, error: Option<String>) -> bool {
-        let mut last = self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.renewal_error.lock();
         std::mem::replace(&mut *last, error).is_none()
     }
 
@@ -320,7 +321,7 @@ impl Certificates {
     /// The [`problem`] of the certificate in use, with the reason why its renewal fails.
     fn validity_problem(&self, now: i64) -> Option<Error> {
         let problem = problem(&self.identity.certificate().validity, now)?;
-        let renewal = self.renewal_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let renewal = self.renewal_error.lock().clone();
         let why = renewal.map(|error| format!(" ({error})")).unwrap_or_default();
         Some(Error { message: problem.message + &why, ..problem })
     }

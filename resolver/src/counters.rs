@@ -3,9 +3,11 @@
 use crate::answer::DropReason;
 use crate::message::Transport;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// How many networks without containers keep their counters.
 const UNUSED_MAX: usize = 64;
@@ -61,7 +63,7 @@ impl Counters {
     /// A query is counted under the network that its name belongs to. If there is none, it counts under the container's
     /// first network, or under `""` if the container has no network yet.
     pub fn each(&self, f: &mut dyn FnMut(&'static str, &[MetricLabel<'_>], u64)) {
-        for (network, counters) in self.networks.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for (network, counters) in self.networks.lock().iter() {
             for (transport, row) in TRANSPORTS.iter().zip(&counters.0) {
                 for (rcode, value) in RCODES.iter().zip(row) {
                     let labels = [("network", network.as_str()), ("rcode", rcode), ("transport", transport)];
@@ -97,7 +99,7 @@ impl Counters {
     /// Returns the counters of a network. A counter that restarts from 0 looks like a restarted process, so those of
     /// networks without containers are dropped only when there are many.
     pub(crate) fn network(&self, network: &str) -> Arc<NetworkCounters> {
-        let mut networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut networks = self.networks.lock();
         match networks.get(network) {
             Some(counters) => Arc::clone(counters),
             None => {

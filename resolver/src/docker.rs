@@ -13,11 +13,12 @@ use hickory_server::proto::rr::RData;
 use ipnet::Ipv4Net;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -54,7 +55,7 @@ type KnownNames = BTreeMap<Vec<u8>, Arc<Cached<bool>>>;
 
 impl OtherNetworks {
     fn names(&self) -> MutexGuard<'_, KnownNames> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+        self.names.lock()
     }
 
     /// The cache entry for a name. Removes expired names that no query is waiting for.

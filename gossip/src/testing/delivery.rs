@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{self, Instant};
 
 use super::link::Transfer;
-use super::{Agent, Network, Payload, lock};
+use super::{Agent, Network, Payload};
 
 /// A message in flight.
 #[derive(Debug)]
@@ -105,14 +105,14 @@ impl InFlight {
 /// Delivers a shard's messages until there are none.
 pub(super) async fn carry(network: Arc<Network>, shard: usize) {
     let (in_flight, earlier) = (&network.shards[shard].in_flight, &network.shards[shard].earlier);
-    let landed = |now| lock(in_flight).landed(now);
+    let landed = |now| in_flight.lock().landed(now);
     loop {
         let now = Instant::now();
         while let Some(flight) = landed(now) {
             network.deliver(shard, flight);
         }
         let next = {
-            let mut in_flight = lock(in_flight);
+            let mut in_flight = in_flight.lock();
             let next = in_flight.first();
             in_flight.is_carried = next.is_some();
             next

@@ -4,9 +4,10 @@
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash, Hasher as _};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use foldhash::quality::FixedState;
+use parking_lot::{Mutex, MutexGuard};
 
 /// How many values are added, at least, before the unused ones are removed.
 const SPARE: usize = 1024;
@@ -75,7 +76,7 @@ impl Interner {
     }
 
     fn values(&self) -> MutexGuard<'_, Values> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,14 +3,15 @@
 use std::fmt;
 use std::mem;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::delivery::{self, InFlight, Next};
-use super::{Agent, Delivered, Network, Payload, lock};
+use super::{Agent, Delivered, Network, Payload};
 
 /// An action on another shard.
 pub(super) type Deferred = Box<dyn FnOnce(&Arc<Network>) + Send>;
@@ -38,7 +39,7 @@ impl Shard {
     }
 
     pub(super) fn deferred(&self) -> Vec<Deferred> {
-        mem::take(&mut *lock(&self.deferred))
+        mem::take(&mut *self.deferred.lock())
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -57,7 +58,7 @@ impl Network {
         to: usize,
         act: impl FnOnce(&Arc<Network>) + Send + 'static,
     ) {
-        if from == to { act(self) } else { lock(&self.shards[from].deferred).push(Box::new(act)) }
+        if from == to { act(self) } else { self.shards[from].deferred.lock().push(Box::new(act)) }
     }
 
     /// Runs an action on state that all shards share. With several shards, it is deferred until the next exchange.
@@ -66,7 +67,7 @@ impl Network {
         from: usize,
         act: impl FnOnce(&Arc<Network>) + Send + 'static,
     ) {
-        if self.shards.len() == 1 { act(self) } else { lock(&self.shards[from].deferred).push(Box::new(act)) }
+        if self.shards.len() == 1 { act(self) } else { self.shards[from].deferred.lock().push(Box::new(act)) }
     }
 
     /// Sends a message within the receiver's shard.
@@ -79,7 +80,7 @@ impl Network {
         message: Payload,
     ) {
         let Shard { in_flight, earlier, .. } = &self.shards[shard];
-        let next = lock(in_flight).add(at, from, to, message);
+        let next = in_flight.lock().add(at, from, to, message);
         match next {
             Next::Wait => {}
             Next::Wake => earlier.notify_one(),

@@ -5,18 +5,19 @@ mod forgery;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use futures::future::join_all;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{FRAMES_WAITING_MAX, MemoryWire, lock};
+use super::{FRAMES_WAITING_MAX, MemoryWire};
 use crate::records::view::View;
 use crate::replication::eager::frame::Frame;
 use crate::replication::pull::Missing;
@@ -75,12 +76,12 @@ impl TamperingWire {
 
     /// Starts to tamper with the messages for a host.
     pub fn start(&self, victim: SocketAddr, tampering: Tampering) {
-        lock(&self.state).active.insert((victim, tampering));
+        self.state.lock().active.insert((victim, tampering));
     }
 
     /// Ends all tampering.
     pub fn stop(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.active.clear();
         state.unanswered.clear();
     }
@@ -95,7 +96,7 @@ impl TamperingWire {
         if let Some(frame) = self.ask(host.address, pull.clone()).await {
             self.capture(&frame.into());
         }
-        let active = lock(&self.state).active.clone();
+        let active = self.state.lock().active.clone();
         for (victim, tampering) in active {
             let frame = match tampering {
                 Tampering::Forge => self.forged(&node_id),
@@ -129,12 +130,12 @@ impl TamperingWire {
     }
 
     fn does(&self, victim: SocketAddr, tampering: Tampering) -> bool {
-        lock(&self.state).active.contains(&(victim, tampering))
+        self.state.lock().active.contains(&(victim, tampering))
     }
 
     fn capture(&self, frame: &Bytes) {
         let Ok(Frame { header, .. }) = Frame::of(frame) else { return };
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.captured.insert(frame.clone());
         if header.range.from == 0 {
             state.latest.insert(header.node_id.to_owned(), frame.clone());
@@ -142,7 +143,7 @@ impl TamperingWire {
     }
 
     fn latest(&self, node_id: &str) -> Option<Bytes> {
-        lock(&self.state).latest.get(node_id).cloned()
+        self.state.lock().latest.get(node_id).cloned()
     }
 
     fn forged(&self, node_id: &str) -> Option<Bytes> {
@@ -152,7 +153,7 @@ impl TamperingWire {
     }
 
     fn old_frame(&self) -> Option<Bytes> {
-        lock(&self.state).captured.iter().choose(&mut rand::rng()).cloned()
+        self.state.lock().captured.iter().choose(&mut rand::rng()).cloned()
     }
 
     /// What to send instead of the genuine response to a request, if anything.
@@ -244,7 +245,7 @@ impl Wire for TamperingWire {
                 self.intercept(&mut request);
                 return Some(request);
             }
-            lock(&self.state).unanswered.push(request);
+            self.state.lock().unanswered.push(request);
         }
     }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::datagram::Dropped;
@@ -90,7 +90,7 @@ impl Counters {
 
     /// Counts a message. `direction` is `in` or `out`.
     pub(crate) fn message(&self, direction: &'static str, kind: &'static str, bytes: usize) {
-        let mut traffic = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut traffic = self.traffic.lock();
         let counted = traffic.entry((direction, kind)).or_default();
         counted.messages += 1;
         counted.bytes += bytes as u64;
@@ -100,7 +100,7 @@ impl Counters {
     /// minute.
     pub(crate) fn may_log(&self, host: &dyn Display, fault: &'static str) -> bool {
         let now = Instant::now();
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         logged.retain(|_, at| now < *at + LOG_PAUSE);
         let about = (host.to_string(), fault);
         let may = logged.len() < LOG_LINES_MAX && !logged.contains_key(&about);
@@ -140,13 +140,12 @@ impl Counters {
     }
 
     pub(crate) fn set_name_refused(&self, why: &str) {
-        *self.name_refused.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((Instant::now(), why.to_owned()));
+        *self.name_refused.lock() = Some((Instant::now(), why.to_owned()));
     }
 
     /// Why another host has refused this host's name within the last minute.
     pub fn name_refused(&self) -> Option<String> {
-        let last = self.name_refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last = self.name_refused.lock().clone();
         last.filter(|(at, _)| at.elapsed() < LOG_PAUSE).map(|(_, why)| why)
     }
 
@@ -162,7 +161,7 @@ impl Counters {
 
     /// Counts a received frame, or one that was not forwarded.
     pub(crate) fn frame(&self, outcome: &'static str) {
-        let mut frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frames = self.frames.lock();
         *frames.entry(outcome).or_default() += 1;
     }
 
@@ -177,18 +176,18 @@ impl Counters {
     }
 
     fn add(&self, name: &'static str, labels: Vec<(&'static str, &'static str)>, by: u64) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         *counts.entry((name, labels)).or_default() += by;
     }
 
     fn all(&self) -> BTreeMap<Series, u64> {
-        let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        for (&(direction, kind), traffic) in &*self.traffic.lock().unwrap_or_else(PoisonError::into_inner) {
+        let mut all = self.counts.lock().clone();
+        for (&(direction, kind), traffic) in &*self.traffic.lock() {
             let labels = vec![("direction", direction), ("kind", kind)];
             all.insert(("gossip_bytes_total", labels.clone()), traffic.bytes);
             all.insert(("gossip_messages_total", labels), traffic.messages);
         }
-        for (&outcome, frames) in &*self.frames.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (&outcome, frames) in &*self.frames.lock() {
             all.insert(("gossip_pushes_total", vec![("outcome", outcome)]), *frames);
         }
         let LinkBytes { sent, received, relayed } = &self.link_bytes;

@@ -1,8 +1,8 @@
 //! A bounded queue whose senders never wait: when it is full, it drops an item.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl<T> Queue<T> {
 
     /// Appends an item. Returns the dropped one, if any. A closed queue accepts nothing.
     pub(crate) fn push(&self, item: T) -> Option<T> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.closed {
             return Some(item);
         }
@@ -62,7 +62,7 @@ impl<T> Queue<T> {
     /// Like [`push`](Self::push), but drops the item if its sender already occupies a quarter of the queue, so that no
     /// sender crowds out the others.
     pub(crate) fn push_fairly(&self, item: T, is_same_sender: impl Fn(&T) -> bool) -> Option<T> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         let waiting = state.waiting.iter().filter(|other| is_same_sender(other)).count();
         drop(state);
         if 4 * waiting >= self.capacity { Some(item) } else { self.push(item) }
@@ -72,7 +72,7 @@ impl<T> Queue<T> {
     pub(crate) async fn pop(&self) -> Option<T> {
         loop {
             {
-                let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = self.state.lock();
                 if state.closed {
                     return None;
                 }
@@ -86,13 +86,13 @@ impl<T> Queue<T> {
 
     /// Drops all items and returns how many were dropped.
     pub(crate) fn clear(&self) -> usize {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         std::mem::take(&mut state.waiting).len()
     }
 
     /// Closes the queue and wakes its receiver.
     pub(crate) fn close(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.closed = true;
         state.waiting.clear();
         drop(state);

@@ -24,11 +24,12 @@ mod verifier;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use futures::FutureExt as _;
 use quinn::{AsyncUdpSocket, ConnectionError, Endpoint, TokioRuntime};
@@ -201,7 +202,7 @@ impl Drop for Quic {
         self.shared.links.close(b"dropped");
         self.shared.endpoint.close(DONE, b"dropped");
         // The tasks keep the shared state alive, so they must be aborted explicitly.
-        lock(&self.shared.tasks).abort_all();
+        self.shared.tasks.lock().abort_all();
     }
 }
 
@@ -293,7 +294,7 @@ impl Quic {
 
     /// For how long no host has sent gossip to the address that this one advertises.
     pub fn silence(&self) -> Duration {
-        lock(&self.shared.dialled_at).elapsed()
+        self.shared.dialled_at.lock().elapsed()
     }
 
     /// The next request from a host without a certificate; `None` once closed.
@@ -334,21 +335,23 @@ impl Quic {
 
 impl Shared {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
     }
 
     /// Two round trips to an address, if they are known. A host that delays its acknowledgements gains only a few seconds.
     fn allowance(&self, to: SocketAddr) -> Duration {
-        let of_gossip = || Some(lock(&self.peers).get(&to)?.established()?.connection.rtt());
+        let of_gossip = || Some(self.peers.lock().get(&to)?.established()?.connection.rtt());
         2 * self.links.rtt_to(to).or_else(of_gossip).unwrap_or_default().min(HANDSHAKE_BOUND)
     }
 
     /// Returns the entry for an address, creating it and starting its task if necessary.
     fn peer(self: &Arc<Self>, address: SocketAddr) -> Arc<HostConnection> {
         let mut new = None;
-        let peer = lock(&self.peers)
+        let peer = self
+            .peers
+            .lock()
             .entry(address)
             .or_insert_with(|| new.insert(Arc::new(HostConnection::new(address))).clone())
             .clone();
@@ -361,7 +364,7 @@ impl Shared {
     /// Removes a connection from the table if only the table and the connection's task still refer to it. Returns
     /// whether it was removed.
     fn forget(&self, peer: &Arc<HostConnection>) -> bool {
-        let mut peers = lock(&self.peers);
+        let mut peers = self.peers.lock();
         let unused = Arc::strong_count(peer) <= 2;
         if unused {
             peers.remove(&peer.address);
@@ -376,10 +379,6 @@ fn open_endpoint(
     identity: &Identity,
 ) -> std::io::Result<Endpoint> {
     Endpoint::new_with_abstract_socket(tls::endpoint(identity), Some(server), socket, Arc::new(TokioRuntime))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::time::Instant;
 
@@ -71,30 +71,30 @@ impl ClockReading {
 impl HostSightings {
     /// Replaces the last reading of a host's clock.
     pub fn note_clock(&self, host: HostId, reading: ClockReading) {
-        self.clocks.lock().unwrap_or_else(PoisonError::into_inner).insert(host, reading);
+        self.clocks.lock().insert(host, reading);
     }
 
     /// The readings that still count. Drops the others.
     pub fn clocks(&self) -> BTreeMap<HostId, ClockReading> {
         let now_s = unix_s();
-        let mut clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clocks = self.clocks.lock();
         clocks.retain(|_, reading| reading.is_current(now_s));
         clocks.clone()
     }
 
     pub(crate) fn note_duplicate(&self, address: SocketAddr) {
         let sighting = DuplicateSighting { at: Instant::now(), address };
-        *self.duplicate.lock().unwrap_or_else(PoisonError::into_inner) = Some(sighting);
+        *self.duplicate.lock() = Some(sighting);
     }
 
     /// The address of another agent with this host's name, if other hosts refuse this one because of it.
     pub fn duplicate(&self) -> Option<SocketAddr> {
-        let sighting = (*self.duplicate.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let sighting = (*self.duplicate.lock())?;
         (sighting.at.elapsed() < DUPLICATE_LIFETIME).then_some(sighting.address)
     }
 
     pub(crate) fn note_expired(&self, host: HostId, chain: Vec<CertificateDer<'static>>) {
-        let mut expired = self.expired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expired = self.expired.lock();
         if expired.len() < EXPIRED_MAX {
             expired.insert(host, chain);
         }
@@ -102,6 +102,6 @@ impl HostSightings {
 
     /// The expired certificates that hosts have presented since the last call.
     pub fn take_expired(&self) -> BTreeMap<HostId, Vec<CertificateDer<'static>>> {
-        std::mem::take(&mut self.expired.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.expired.lock())
     }
 }

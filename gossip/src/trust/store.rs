@@ -1,9 +1,10 @@
 //! Trust state shared by the components of an agent.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::certificate::{CertificateDer, HostCertificate};
@@ -116,7 +117,7 @@ impl TrustStore {
     }
 
     fn readmitted(&self, now: i64) -> MutexGuard<'_, BTreeMap<VerifyingKey, i64>> {
-        let mut readmitted = self.readmitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readmitted = self.readmitted.lock();
         readmitted.retain(|_, since| (*since..*since + READMISSION_S).contains(&now));
         readmitted
     }
@@ -156,7 +157,7 @@ impl TrustStore {
     }
 
     fn holders(&self) -> MutexGuard<'_, BTreeMap<String, NameHolder>> {
-        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.holders.lock()
     }
 
     /// Writes the current statements to disk. [`merge`](Self::merge) does that too, but only logs a failure.

@@ -12,10 +12,11 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
 use tokio::time::Instant;
@@ -321,15 +322,14 @@ impl Drop for EngineClient {
 
 impl SharedClient {
     fn lock(&self) -> MutexGuard<'_, ClientState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits briefly until an engine is connected, and returns the state.
     fn wait_for_engine(&self) -> MutexGuard<'_, ClientState> {
-        let waited = self
-            .reconnected
-            .wait_timeout_while(self.lock(), TAKEOVER_TIMEOUT, |state| state.connection.is_none());
-        waited.unwrap_or_else(PoisonError::into_inner).0
+        let mut state = self.lock();
+        self.reconnected.wait_while_for(&mut state, |state| state.connection.is_none(), TAKEOVER_TIMEOUT);
+        state
     }
 
     /// Sends a request, and repeats it if the engine has just been replaced. Keeps the lock, so that the

@@ -25,7 +25,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 pub use underlay::{
     default_address, delivery_error, host_addresses, host_routes, interface_with, is_reachable,
@@ -184,7 +186,7 @@ impl Kernel for NetlinkKernel {
     }
 
     async fn host_routes(&self) -> Result<Vec<ipnet::Ipv4Net>, Error> {
-        self.blocking(|host| underlay::routes_at(&mut lock(&host.underlay))).await
+        self.blocking(|host| underlay::routes_at(&mut host.underlay.lock())).await
     }
 
     async fn underlay_changed(&self) {
@@ -331,7 +333,7 @@ impl Kernel for NetlinkKernel {
 
 impl Host {
     fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
-        underlay::mtu_at(&mut lock(&self.underlay), address)
+        underlay::mtu_at(&mut self.underlay.lock(), address)
     }
 
     fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
@@ -371,13 +373,13 @@ impl Host {
             }
         };
         let done = work(&mut rtnl).map_err(failed)?;
-        lock(&self.sockets).insert(name.to_owned(), (inode, rtnl));
+        self.sockets.lock().insert(name.to_owned(), (inode, rtnl));
         Ok(done)
     }
 
     /// Takes the cached socket of the agent's namespace `name`, unless that namespace was unmounted.
     fn take_socket(&self, name: &str) -> Option<(u64, Rtnl)> {
-        let (inode, mut rtnl) = lock(&self.sockets).remove(name)?;
+        let (inode, mut rtnl) = self.sockets.lock().remove(name)?;
         match fs::metadata(self.namespaces.directory.join(name)) {
             Ok(found) if found.ino() == inode => return Some((inode, rtnl)),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return None,
@@ -396,7 +398,7 @@ impl Host {
         let failed = |error: rustix::io::Errno| Error::kernel(format!("inspect {name}"), error.into());
         let inode = rustix::fs::fstat(netns).map_err(failed)?.st_ino;
         drop(self.take_socket(name));
-        lock(&self.sockets).insert(name.to_owned(), (inode, rtnl));
+        self.sockets.lock().insert(name.to_owned(), (inode, rtnl));
         Ok(())
     }
 
@@ -412,8 +414,4 @@ fn fabric_name(network: &str) -> String {
 
 fn binding_name(member: &str) -> String {
     format!("bind-{member}")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,9 @@
 //! Collects the findings of all features.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -25,12 +26,12 @@ pub(crate) struct Findings {
 impl Findings {
     /// Adds a function that says what is wrong now. It may read files and enter containers.
     pub(crate) fn add(&self, source: impl Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + Sync + 'static) {
-        self.sources.write().unwrap_or_else(PoisonError::into_inner).push(Box::new(source));
+        self.sources.write().push(Box::new(source));
     }
 
     /// All findings, the most important first. Blocks.
     pub(crate) fn collect(&self, state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
-        let sources = self.sources.read().unwrap_or_else(PoisonError::into_inner);
+        let sources = self.sources.read();
         ranked(sources.iter().flat_map(|source| source(state, ledger)).collect())
     }
 

@@ -4,7 +4,7 @@
 //! readmission: the host may connect, and then renews as usual. So this works on every kind of path.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,6 +13,7 @@ use gossip::invitation::JoinRefused;
 use gossip::trust::certificate::HostCertificate;
 use gossip::trust::key::VerifyingKey;
 use gossip::{Counters, Identity, unix_s};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::names::HostNames;
@@ -34,7 +35,7 @@ impl WaitingHosts {
     }
 
     fn current(&self) -> MutexGuard<'_, BTreeMap<HostId, Instant>> {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.0.lock();
         hosts.retain(|_, last| last.elapsed() < WAITING_TIME);
         hosts
     }

@@ -1,10 +1,11 @@
 //! What is wrong around the agent's process: with its engine, its configuration and its VXLAN port.
 
 use std::net::UdpSocket;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use netplumb::engine::EngineClient;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::ports::vxlan_rival;
@@ -64,7 +65,7 @@ fn report_vxlan_port(findings: &Findings, config: Arc<Config>) {
         if state.journal.live().next().is_some() {
             return Vec::new();
         }
-        let mut last_test = last_test.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_test = last_test.lock();
         last_test.take_if(|(at, _)| at.elapsed() > PORT_TEST_REUSE);
         let (_, Some(rival)) = last_test.get_or_insert_with(|| (Instant::now(), vxlan_rival(&config))) else {
             return Vec::new();

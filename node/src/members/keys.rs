@@ -6,13 +6,14 @@
 //! 3. The new key is published. Each host switches to it when the record arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::{HostId, MemberId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, PublicKey};
 use netplumb::state::PrivateKey;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use super::confirm::{confirm, hosts_in};
@@ -229,7 +230,7 @@ impl KeyRotation {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Option<u64>>> {
-        self.unpublished.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unpublished.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 //! entry is rebuilt from a copy of the member's record, here or on other hosts, and from its interface and key in the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -12,6 +12,7 @@ use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
 use gossip::{KnownHost, View};
 use netplumb::kernel::{FoundInterface, Kernel};
 use netplumb::state::PublicKey;
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 
@@ -203,7 +204,7 @@ impl<K: Kernel> Recovery<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Search>> {
-        self.search.lock().unwrap_or_else(PoisonError::into_inner)
+        self.search.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::Limit;
@@ -10,6 +10,7 @@ use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::tables::DeniedPackets;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
@@ -101,7 +102,7 @@ impl DenialCollector {
             }
         }
         {
-            let mut former = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut former = self.totals.lock();
             totals.iter_mut().for_each(|(labels, total)| *total += former.get(labels).unwrap_or(&0));
             *former = totals;
         }
@@ -130,9 +131,7 @@ impl DenialCollector {
     }
 
     pub(super) fn sample(&self, samples: &mut Samples) {
-        for ([network, mode, app, process], packets) in
-            &*self.totals.lock().unwrap_or_else(PoisonError::into_inner)
-        {
+        for ([network, mode, app, process], packets) in &*self.totals.lock() {
             samples.add(
                 "rules_denied_total",
                 &[("network", network), ("app", app), ("type", process), ("mode", mode)],

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::View;
 use gossip::id::HostId;
 use gossip::trust::Statements;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{DockerNetwork, Store, StoredState};
@@ -93,7 +94,7 @@ impl MemoryStore {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Contents) -> T) -> T {
-        work(&mut self.contents.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.contents.lock())
     }
 
     /// Applies `work` to the contents. Fails if the disk is full and the item being written does not exist yet.

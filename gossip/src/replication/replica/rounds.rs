@@ -11,9 +11,10 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use chitchat::ChitchatHandle;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::envelope::{self, VerifiedGenerations};
@@ -81,7 +82,7 @@ impl Rounds {
     /// Sets the chitchat instance that provides digests, and drops pending requests.
     pub(super) fn connect(&self, chitchat: &Arc<ChitchatHandle>) {
         let requests = DigestRequests { chitchat: Arc::downgrade(chitchat), pending: BTreeSet::new() };
-        *self.requests.lock().unwrap_or_else(PoisonError::into_inner) = requests;
+        *self.requests.lock() = requests;
     }
 
     /// Starts a round with the host at this address.
@@ -91,18 +92,18 @@ impl Rounds {
 
     /// Answers a round that the host at this address has started.
     pub(super) fn answer(&self, to: SocketAddr) {
-        self.callers.lock().unwrap_or_else(PoisonError::into_inner).insert(to);
+        self.callers.lock().insert(to);
         self.request(to, RoundMessage::SynAck);
     }
 
     /// The hosts that have started a round since the last call.
     pub(crate) fn take_callers(&self) -> BTreeSet<SocketAddr> {
-        std::mem::take(&mut *self.callers.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.callers.lock())
     }
 
     /// Asks chitchat for its digest, unless the same message is already pending.
     pub(super) fn request(&self, to: SocketAddr, message: RoundMessage) {
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.requests.lock();
         // Never gossip with this host's own address, which its older generations may share.
         let chitchat =
             requests.chitchat.upgrade().filter(|own| own.chitchat_id().gossip_advertise_addr != to);
@@ -116,7 +117,7 @@ impl Rounds {
 
     /// Removes and returns one message that is pending for this address.
     pub(super) fn take_request(&self, to: SocketAddr) -> Option<RoundMessage> {
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.requests.lock();
         [RoundMessage::Syn, RoundMessage::SynAck]
             .into_iter()
             .find(|kind| requests.pending.remove(&(to, *kind)))
@@ -124,29 +125,29 @@ impl Rounds {
 
     /// Sets which generations may appear in the digests of other hosts. All others are removed.
     pub(crate) fn set_verified(&self, verified: impl Iterator<Item = Owner>) {
-        *self.verified.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(verified.collect());
+        *self.verified.lock() = Arc::new(verified.collect());
     }
 
     pub(super) fn verified(&self) -> Arc<VerifiedGenerations> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.verified.lock().clone()
     }
 
     /// Notes a digest from a host, and the heartbeat that it reports for a generation of this one.
     pub(super) fn record_contact(&self, host: HostId, generation: u64, heartbeat: Option<u64>) {
-        self.contacts.lock().unwrap_or_else(PoisonError::into_inner).insert(host);
-        let mut claimed = self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        self.contacts.lock().insert(host);
+        let mut claimed = self.claimed.lock();
         *claimed = (*claimed).max((generation, heartbeat.unwrap_or(0)));
     }
 
     /// The hosts that have sent an envelope directly to this host since the last call.
     pub(crate) fn take_contacts(&self) -> BTreeSet<HostId> {
-        std::mem::take(&mut *self.contacts.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.contacts.lock())
     }
 
     /// Whether another host reports a higher heartbeat for this generation than this host has sent. Such a heartbeat is
     /// forged. Heartbeats only increase, so hosts that accepted the forged value consider this generation dead.
     pub(crate) fn is_outrun(&self, generation: u64, heartbeat: u64) -> bool {
-        let claimed = *self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        let claimed = *self.claimed.lock();
         claimed.0 == generation && claimed.1 > heartbeat
     }
 

@@ -1,12 +1,13 @@
 //! Implements chitchat's transport on a [`Wire`].
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport};
 use chitchat::{ChitchatEnvelope, ChitchatMessage, Serializable as _};
+use parking_lot::Mutex;
 use tokio::task;
 
 use super::codec::Codec;
@@ -23,13 +24,13 @@ static CHITCHAT: Mutex<Option<task::Id>> = Mutex::new(None);
 /// Whether the current task is chitchat's, which the gossip task restarts after a panic. A panic hook that terminates
 /// the process must exempt this task, or other hosts could crash the agent.
 pub fn is_panic_contained() -> bool {
-    let chitchat = *CHITCHAT.lock().unwrap_or_else(PoisonError::into_inner);
+    let chitchat = *CHITCHAT.lock();
     chitchat.is_some() && task::try_id() == chitchat
 }
 
 /// Marks the current task as chitchat's.
 pub(super) fn contain() {
-    *CHITCHAT.lock().unwrap_or_else(PoisonError::into_inner) = task::try_id();
+    *CHITCHAT.lock() = task::try_id();
 }
 
 /// Connects chitchat to the wire.

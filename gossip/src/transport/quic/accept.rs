@@ -1,8 +1,9 @@
 //! Accepts connections at an endpoint, and finds out what each is for.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, Incoming};
 use tokio::time::{self, Instant};
 
@@ -10,7 +11,7 @@ use super::admission::{AdmissionDecision, OpenHandshakes};
 use super::hello::Ended;
 use super::peer::Established;
 use super::stream::Backlog;
-use super::{HANDSHAKE_BOUND, Shared, join, link, lock, serve, tls};
+use super::{HANDSHAKE_BOUND, Shared, join, link, serve, tls};
 
 /// Who may connect to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,13 +28,13 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint, callers: Cal
     let admission = Arc::new(Mutex::new(OpenHandshakes::default()));
     while let Some(incoming) = endpoint.accept().await {
         let (from, proved) = (incoming.remote_address(), incoming.remote_address_validated());
-        let known = lock(&shared.peers).contains_key(&from);
-        let decision = lock(&admission).decide(from, proved, known, Instant::now());
+        let known = shared.peers.lock().contains_key(&from);
+        let decision = admission.lock().decide(from, proved, known, Instant::now());
         match decision {
             AdmissionDecision::Accept(ticket) => {
                 shared.counters.handshake("begun");
                 let (serving, admission) = (shared.clone(), admission.clone());
-                let succeeded = move || lock(&admission).succeeded(ticket);
+                let succeeded = move || admission.lock().succeeded(ticket);
                 shared.spawn(admit(serving, incoming, (callers, None), succeeded));
             }
             AdmissionDecision::Retry => {

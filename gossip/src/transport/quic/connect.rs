@@ -8,7 +8,7 @@ use tokio::time;
 
 use super::hello::{self, DONE, Ended, Hello, LinkHello, REFUSED};
 use super::peer::{ConnectionState, Established, HostConnection};
-use super::{FLUSH_PAUSE, HANDSHAKE_BOUND, Shared, distrust, lock, serve};
+use super::{FLUSH_PAUSE, HANDSHAKE_BOUND, Shared, distrust, serve};
 use crate::clock::unix_s;
 use crate::records::stand_in::{LinkId, is_stand_in};
 use crate::transport::sightings::ClockReading;
@@ -212,7 +212,7 @@ impl Shared {
         let elsewhere =
             |other: &Established| other.hello.host == new.host && other.hello.advertise != new.advertise;
         let others: Vec<Established> =
-            lock(&self.peers).values().filter_map(|peer| peer.established()).filter(elsewhere).collect();
+            self.peers.lock().values().filter_map(|peer| peer.established()).filter(elsewhere).collect();
         for other in others {
             if other.answers().await {
                 return Some(other.hello);

@@ -13,7 +13,7 @@ use tokio::time;
 
 use super::hello::{DONE, Ended, presented};
 use super::verifier::{JOIN_ALPN, Trusted};
-use super::{HANDSHAKE_BOUND, Shared, lock, tcp, tls};
+use super::{HANDSHAKE_BOUND, Shared, tcp, tls};
 use crate::transport::wire::{RESPONSE_BYTES_MAX, Rejection};
 use crate::trust::certificate::CertificateHash;
 
@@ -67,12 +67,12 @@ pub(super) fn is_wanted(connection: &Connection) -> bool {
 /// Receives a request and sends the response.
 pub(super) async fn serve(shared: &Shared, connection: Connection) {
     let from = connection.remote_address();
-    if !lock(&shared.open_joins).begin(from.ip()) {
+    if !shared.open_joins.lock().begin(from.ip()) {
         shared.counters.dropped("join");
         return connection.close(BUSY, b"busy");
     }
     let answered = answer(shared, &connection).await;
-    lock(&shared.open_joins).end(from.ip());
+    shared.open_joins.lock().end(from.ip());
     if answered.is_none() {
         shared.counters.dropped("join");
     }

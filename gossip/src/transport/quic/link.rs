@@ -17,10 +17,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
@@ -31,9 +32,9 @@ pub(super) use serve::accept;
 
 use self::relay::Egress;
 use self::table::{LinkTable, MessageKind};
+use super::Shared;
 use super::hello::DONE;
 use super::socket::Socket;
-use super::{Shared, lock};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_stand_in};
 use crate::transport::datagram::{Dropped, PacketLabel};
@@ -149,7 +150,7 @@ struct DialFailure {
 impl LinkState {
     fn note_failure(&self, place: String, reason: &dyn Display) {
         tracing::debug!(place, "cannot open a link: {reason}");
-        let mut failures = lock(&self.failures);
+        let mut failures = self.failures.lock();
         failures.retain(|_, failure| failure.at.elapsed() < FAILURE_KEPT);
         failures.insert(place, DialFailure { at: Instant::now(), reason: reason.to_string() });
     }
@@ -277,7 +278,7 @@ impl Links {
 
     /// Why the latest dials have failed, such as `TCP 192.0.2.1:443: Connection refused`.
     pub fn failures(&self) -> Vec<String> {
-        let failures = lock(&self.0.links.failures);
+        let failures = self.0.links.failures.lock();
         let recent = failures.iter().filter(|(_, failure)| failure.at.elapsed() < FAILURE_KEPT);
         recent.map(|(place, failure)| format!("{place}: {}", failure.reason)).collect()
     }
@@ -313,7 +314,7 @@ impl Links {
 
     /// The round-trip time of the gossip connection to a real address, if there is one.
     pub fn gossip_rtt(&self, address: SocketAddr) -> Option<Duration> {
-        let peer = lock(&self.0.peers).get(&address).filter(|_| !is_stand_in(address))?.clone();
+        let peer = self.0.peers.lock().get(&address).filter(|_| !is_stand_in(address))?.clone();
         Some(peer.established()?.connection.rtt())
     }
 

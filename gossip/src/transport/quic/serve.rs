@@ -15,7 +15,7 @@ use tokio::time::{self};
 
 use super::hello::Ended;
 use super::peer::{ConnectionState, Established, HostConnection, Kind};
-use super::{Shared, distrust, lock};
+use super::{Shared, distrust};
 use crate::records::stand_in::is_stand_in;
 
 use crate::transport::wire::{
@@ -91,7 +91,7 @@ pub(super) async fn read_message(shared: &Shared, established: &Established, mut
         Kind::Frame if bytes.len() > FRAME_BYTES_MAX => true,
         Kind::Envelope => {
             if !is_stand_in(established.connection.remote_address()) {
-                *lock(&shared.dialled_at) = time::Instant::now();
+                *shared.dialled_at.lock() = time::Instant::now();
             }
             shared.counters.message("in", kind.label(), bytes.len());
             let envelope = ReceivedEnvelope { from, host: host.clone(), envelope: Envelope::Bytes(bytes) };

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime, UdpPoller};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -15,7 +16,6 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 use super::hello::DONE;
-use super::lock;
 use super::socket::{AlwaysWritable, hand_over};
 
 /// Longest packet in bytes.
@@ -38,7 +38,7 @@ pub(crate) struct Backlog {
 impl Backlog {
     /// Whether containers' packets should be dropped. That leaves room for gossip.
     pub(super) fn is_congested(&self) -> bool {
-        let packets = lock(&self.packets);
+        let packets = self.packets.lock();
         packets.len() > BACKLOG_MAX / 8
             || packets.front().is_some_and(|(since, _)| since.elapsed() > WAIT_MAX)
     }
@@ -46,7 +46,7 @@ impl Backlog {
     async fn write_to(&self, mut stream: impl AsyncWrite + Unpin) -> io::Result<()> {
         loop {
             let mut bytes = Vec::new();
-            for (_, packet) in (0..WRITTEN_MAX).map_while(|_| lock(&self.packets).pop_front()) {
+            for (_, packet) in (0..WRITTEN_MAX).map_while(|_| self.packets.lock().pop_front()) {
                 bytes.extend((packet.len() as u16).to_be_bytes());
                 bytes.extend(packet);
             }
@@ -107,7 +107,7 @@ impl AsyncUdpSocket for StreamSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let mut packets = lock(&self.backlog.packets);
+        let mut packets = self.backlog.packets.lock();
         if packets.len() < BACKLOG_MAX {
             packets.push_back((Instant::now(), transmit.contents.to_vec()));
             self.backlog.added.notify_one();
@@ -121,7 +121,7 @@ impl AsyncUdpSocket for StreamSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let Some(packet) = ready!(lock(&self.received).poll_recv(cx)) else { return Poll::Pending };
+        let Some(packet) = ready!(self.received.lock().poll_recv(cx)) else { return Poll::Pending };
         hand_over(self.peer, &packet, buffers, meta)
     }
 

@@ -3,9 +3,10 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -15,7 +16,7 @@ use super::accept::{Callers, admit, note_ignored};
 use super::admission::{AdmissionDecision, OpenHandshakes};
 use super::stream::endpoint_on;
 use super::tcp::tuned;
-use super::{HANDSHAKE_BOUND, Links, Shared, lock, tls};
+use super::{HANDSHAKE_BOUND, Links, Shared, tls};
 use crate::trust::identity::Identity;
 
 /// What quinn keeps of a second connection on a stream, which is never accepted.
@@ -57,7 +58,7 @@ pub async fn serve_tcp(
             continue;
         };
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let AdmissionDecision::Accept(ticket) = lock(&admission).decide(from, true, false, Instant::now())
+        let AdmissionDecision::Accept(ticket) = admission.lock().decide(from, true, false, Instant::now())
         else {
             note_ignored(shared, from);
             continue;
@@ -65,7 +66,7 @@ pub async fn serve_tcp(
         shared.counters.handshake("begun");
         let (configs, admission) = ((acceptor.clone(), server.clone()), admission.clone());
         let serving =
-            serve_stream(shared.clone(), (stream, from), configs, move || lock(&admission).succeeded(ticket));
+            serve_stream(shared.clone(), (stream, from), configs, move || admission.lock().succeeded(ticket));
         shared.spawn(async move {
             if let Err(error) = serving.await {
                 tracing::debug!(%from, "a stream to the TCP port has failed: {error}");

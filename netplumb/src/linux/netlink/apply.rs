@@ -10,7 +10,7 @@ use netlink_packet_route::link::LinkAttribute;
 use super::link::{ETHERNET, LOOPBACK, VXLAN, check_ifname};
 use super::socket::Rtnl;
 use super::wireguard::PeerUpdate;
-use super::{Host, binding_name, container, fabric_name, lock};
+use super::{Host, binding_name, container, fabric_name};
 use crate::error::Error;
 use crate::linux::{netns, tap};
 use crate::model::observed::{PortFlags, TAP, port_name};
@@ -191,7 +191,7 @@ impl Host {
                 tracing::warn!(name, %error, "failed to remove the VXLAN device: its VNI is not free yet")
             }
         }
-        drop(lock(&self.sockets).remove(name));
+        drop(self.sockets.lock().remove(name));
         self.namespaces.remove(name)
     }
 
@@ -202,7 +202,7 @@ impl Host {
             });
         }
         let target = self.open_namespace(name)?;
-        let created = lock(&self.underlay).create_vxlan(target.as_fd(), vni, local, mtu);
+        let created = self.underlay.lock().create_vxlan(target.as_fd(), vni, local, mtu);
         created.map_err(|error| match error.raw_os_error() {
             Some(libc::EEXIST) => Error::VniInUse { vni, port: local.port },
             Some(libc::EADDRINUSE) => Error::PortInUse { port: local.port },

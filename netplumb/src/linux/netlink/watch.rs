@@ -11,19 +11,19 @@ use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 
 use netlink_packet_core::NetlinkMessage;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
+use parking_lot::Mutex;
 use socket2::{SockFilter, SockRef};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-use super::lock;
 use super::socket::{Rtnl, set_option};
 use crate::kernel::Location;
 use crate::linux::dump::{HEADER_BYTES, kind, messages};
@@ -72,7 +72,7 @@ impl NamespaceWatch {
         if self.socket.is_none() {
             return;
         }
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         watched.retain(|path, _| wanted.contains_key(path));
         for (path, locations) in wanted {
             let Ok(inode) = fs::metadata(path).map(|found| found.ino()) else { continue };
@@ -126,7 +126,7 @@ impl NamespaceWatch {
                 Ok((length, nsid)) => self.collect_changes(&buffer[..length], nsid, &mut locations),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
-                    locations.extend(lock(&self.watched).values().flat_map(|netns| netns.locations.clone()));
+                    locations.extend(self.watched.lock().values().flat_map(|netns| netns.locations.clone()));
                     self.underlay.notify_one();
                 }
                 Err(_) => return locations,
@@ -139,7 +139,7 @@ impl NamespaceWatch {
         for message in messages(bytes) {
             match nsid {
                 Some(nsid) if is_relevant(message) => {
-                    let watched = lock(&self.watched);
+                    let watched = self.watched.lock();
                     let matching = watched.values().filter(|netns| netns.nsid == nsid);
                     locations.extend(matching.flat_map(|netns| netns.locations.clone()));
                 }
@@ -161,7 +161,7 @@ impl NamespaceWatch {
             parsed
             && let Some(gone) = id(&gone)
         {
-            lock(&self.watched).retain(|_, netns| netns.nsid != gone);
+            self.watched.lock().retain(|_, netns| netns.nsid != gone);
         }
     }
 }
@@ -246,7 +246,7 @@ fn is_link_address_or_route(message: &[u8]) -> bool {
 fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
     let netns = netns::open(path).map_err(io::Error::other)?;
     let descriptor = NsidAttribute::Fd(netns.as_raw_fd() as u32);
-    let mut host = lock(host);
+    let mut host = host.lock();
     let asked = |host: &mut Rtnl| -> io::Result<Option<i32>> {
         let answer = host.get(RouteNetlinkMessage::GetNsId(message(vec![descriptor.clone()])))?;
         Ok(match answer {

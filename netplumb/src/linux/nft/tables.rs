@@ -12,9 +12,10 @@ pub(crate) mod translations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 
 use netlink_packet_netfilter::nftables::NfTablesMessage;
+use parking_lot::Mutex;
 
 use super::content::{FoundTable, NamedChain, TableContent};
 use super::messages::{Element, delete, discard_table, element_messages};
@@ -146,16 +147,16 @@ impl MemberTables {
 
     /// Forgets a member whose tables are gone.
     pub(crate) fn forget(&self, member: &str) {
-        self.checked.lock().unwrap_or_else(PoisonError::into_inner).remove(member);
-        self.balancers.lock().unwrap_or_else(PoisonError::into_inner).remove(member);
-        self.filters.lock().unwrap_or_else(PoisonError::into_inner).remove(member);
+        self.checked.lock().remove(member);
+        self.balancers.lock().remove(member);
+        self.filters.lock().remove(member);
     }
 
     /// Checks the content of all of a member's tables.
     pub(crate) fn observe(&self, member: &str, ifname: &str) -> Result<FoundTables, NftError> {
         let found = self.with_socket(|socket| {
             let changes = socket.foreign_changes()?;
-            self.checked.lock().unwrap_or_else(PoisonError::into_inner).insert(member.to_owned(), changes);
+            self.checked.lock().insert(member.to_owned(), changes);
             Ok(FoundTables {
                 guard: intact_guard(&FoundTable::read(socket, TABLE, &[])?, member),
                 has_flows: flows::are_intact(socket, member, ifname)?,
@@ -173,7 +174,7 @@ impl MemberTables {
     /// Whether no other program has changed any table since the last [check](Self::observe) of this member.
     pub(crate) fn are_untouched(&self, member: &str) -> bool {
         let now = self.with_socket(|socket| socket.foreign_changes()).ok();
-        self.checked.lock().unwrap_or_else(PoisonError::into_inner).get(member) == now.as_ref()
+        self.checked.lock().get(member) == now.as_ref()
     }
 
     pub(crate) fn take_denied(&self, member: &str) -> io::Result<Vec<DeniedPackets>> {
@@ -206,8 +207,7 @@ fn set<T: Layout>(
     ifname: &str,
     new: &Arc<T>,
 ) -> io::Result<Option<Arc<T>>> {
-    let (table, mut contents) =
-        (format!("{}{member}", T::PREFIX), contents.lock().unwrap_or_else(PoisonError::into_inner));
+    let (table, mut contents) = (format!("{}{member}", T::PREFIX), contents.lock());
     let former = match contents.insert(member.to_owned(), Remembered::Altered) {
         Some(Remembered::Written(former)) if former.version() == new.version() => Some(former),
         _ => None,
@@ -225,7 +225,7 @@ fn set<T: Layout>(
 }
 
 fn remove<T: Layout>(contents: &Contents<T>, socket: &mut NftSocket, member: &str) -> io::Result<()> {
-    contents.lock().unwrap_or_else(PoisonError::into_inner).remove(member);
+    contents.lock().remove(member);
     socket.batch(discard_table(&format!("{}{member}", T::PREFIX)), BatchEnd::Commit)
 }
 
@@ -235,8 +235,7 @@ fn observe<T: Layout>(
     member: &str,
     ifname: &str,
 ) -> io::Result<Option<Installed<T>>> {
-    let (table, mut contents) =
-        (format!("{}{member}", T::PREFIX), contents.lock().unwrap_or_else(PoisonError::into_inner));
+    let (table, mut contents) = (format!("{}{member}", T::PREFIX), contents.lock());
     let found = FoundTable::read(socket, &table, T::SETS)?;
     if !found.exists {
         contents.remove(member);

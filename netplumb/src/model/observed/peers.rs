@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::ObservedPeer;
 use crate::model::state::PublicKey;
@@ -20,7 +22,7 @@ type SharedPeer = Arc<(PublicKey, ObservedPeer)>;
 fn intern(entry: (PublicKey, ObservedPeer)) -> SharedPeer {
     /// All entries, and the size at which unused entries are next removed.
     static ENTRIES: Mutex<(BTreeSet<SharedPeer>, usize)> = Mutex::new((BTreeSet::new(), 0));
-    let (entries, sweep_at) = &mut *ENTRIES.lock().unwrap_or_else(PoisonError::into_inner);
+    let (entries, sweep_at) = &mut *ENTRIES.lock();
     if let Some(shared) = entries.get(&entry) {
         return shared.clone();
     }

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use http_body_util::BodyExt as _;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Response};
+use parking_lot::Mutex;
 
 use crate::client::http::{HttpConnection, RequestError};
 use crate::config::DEFAULT_DOCKER_SOCKET;
@@ -48,7 +48,7 @@ impl Connections {
         let (head, body) =
             used.connection.send(method, &format!("{}{path}", used.prefix), body).await?.into_parts();
         let body = body.collect().await?.to_bytes();
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         idle.push(used);
         idle.truncate(IDLE_MAX);
         Ok(Response::from_parts(head, body))
@@ -68,16 +68,12 @@ impl Connections {
     }
 
     pub(super) fn has_idle(&self) -> bool {
-        self.idle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .any(|idle| !idle.connection.is_closed())
+        self.idle.lock().iter().any(|idle| !idle.connection.is_closed())
     }
 
     async fn take(&self) -> Result<Versioned, RequestError> {
         let idle = {
-            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut idle = self.idle.lock();
             idle.retain(|idle| !idle.connection.is_closed());
             idle.pop()
         };

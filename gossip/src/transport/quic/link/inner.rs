@@ -3,17 +3,17 @@
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::{mpsc, watch};
 
 use super::table::{LinkTable, MessageKind};
 use crate::records::stand_in::LinkId;
-use crate::transport::quic::lock;
 use crate::transport::quic::socket::{AlwaysWritable, hand_over};
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl AsyncUdpSocket for InnerSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let Some((from, packet)) = ready!(lock(&self.inbox).poll_recv(cx)) else { return Poll::Pending };
+        let Some((from, packet)) = ready!(self.inbox.lock().poll_recv(cx)) else { return Poll::Pending };
         hand_over(from.address(), &packet, buffers, meta)
     }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::table::{MessageKind, OpenLink, RELAYED, RosterEntry, message};
 use crate::records::stand_in::LinkId;
 use crate::transport::datagram::{Dropped, PacketLabel};
-use crate::transport::quic::{Shared, lock};
+use crate::transport::quic::Shared;
 
 /// How many seconds' worth of the limit a relay may send at once.
 const BURST_S: f64 = 0.1;
@@ -37,7 +37,7 @@ impl Egress {
 pub(super) fn forward(shared: &Shared, from: LinkId, label: PacketLabel, mut packets: Vec<Vec<u8>>) {
     let (limit, arrived) = (shared.links.plan.borrow().mbit_max, packets.len());
     if let Some(mbit) = limit {
-        packets.retain(|packet| lock(&shared.links.egress).admits(packet.len(), mbit, Instant::now()));
+        packets.retain(|packet| shared.links.egress.lock().admits(packet.len(), mbit, Instant::now()));
         (packets.len()..arrived).for_each(|_| shared.counters.link_dropped(Dropped::Refused));
     }
     let relayed = PacketLabel { host: from, is_relayed: true, ..label };

@@ -1,9 +1,10 @@
 //! Opens and serves one link.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
@@ -19,7 +20,7 @@ use crate::transport::quic::hello::{DONE, Ended, LinkHello};
 use crate::transport::quic::peer::Established;
 use crate::transport::quic::serve::read_message;
 use crate::transport::quic::stream::Backlog;
-use crate::transport::quic::{Shared, distrust, lock};
+use crate::transport::quic::{Shared, distrust};
 use crate::transport::wire::Rejection;
 
 /// Maximum number of linked hosts. Their roster fits into one message.
@@ -195,7 +196,7 @@ async fn read_messages(shared: &Arc<Shared>, open: &OpenLink, stream: RecvStream
             None => {}
             Some(_) if body.len() > MESSAGE_BYTES_MAX => shared.counters.link_dropped(Dropped::Malformed),
             Some(MessageKind::Prefix) => match postcard::from_bytes(&body) {
-                Ok(offer) => lock(&open.prefixes).add(offer),
+                Ok(offer) => open.prefixes.lock().add(offer),
                 Err(_) => shared.counters.link_dropped(Dropped::Malformed),
             },
             Some(kind) if !is_relayed && host != state.own => {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -15,7 +16,6 @@ use crate::records::stand_in::{LinkId, is_private};
 use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX, PacketLabel};
 use crate::transport::prefixes::Prefixes;
 use crate::transport::quic::hello::LinkHello;
-use crate::transport::quic::lock;
 use crate::transport::quic::peer::Established;
 use crate::transport::quic::stream::Backlog;
 use crate::transport::quic::tls::LINK_QUEUE_BYTES;
@@ -212,7 +212,7 @@ impl OpenLink {
             return Err(Dropped::Malformed);
         }
         // quinn would make room by dropping single pieces of older packets.
-        let (mut cutter, space) = (lock(&self.cutter), connection.datagram_send_buffer_space());
+        let (mut cutter, space) = (self.cutter.lock(), connection.datagram_send_buffer_space());
         if space < bytes + PACKET_BYTES_MAX
             || self.backlog.as_ref().is_some_and(|backlog| backlog.is_congested())
         {
@@ -223,7 +223,7 @@ impl OpenLink {
             cutter.flushed();
         }
         let send = |datagram| connection.send_datagram(datagram).map_err(|_| Dropped::NoPath);
-        let (prefixes, bytes_max) = (lock(&self.prefixes), connection.max_datagram_size().unwrap_or(0));
+        let (prefixes, bytes_max) = (self.prefixes.lock(), connection.max_datagram_size().unwrap_or(0));
         for packet in packets {
             match prefixes.compress(label, packet, bytes_max) {
                 Some(datagram) => send(datagram)?,

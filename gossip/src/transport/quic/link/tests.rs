@@ -62,7 +62,7 @@ async fn a_relay_cannot_read_change_or_repeat_gossip() {
     for (from, to) in [(&x, &y), (&y, &x)] {
         let (seen, is_tampering) = (seen.clone(), is_tampering.clone());
         intercept(&relay, from, to, move |packet| {
-            lock(&seen).extend_from_slice(&packet);
+            seen.lock().extend_from_slice(&packet);
             if !is_tampering.load(Ordering::Relaxed) {
                 return vec![packet];
             }
@@ -81,7 +81,7 @@ async fn a_relay_cannot_read_change_or_repeat_gossip() {
         x.push(y.advertise(), secret.clone().into());
         assert_eq!(in_time(y.recv_frame()).await.unwrap().frame, secret);
 
-        let seen = std::mem::take(&mut *lock(&seen));
+        let seen = std::mem::take(&mut *seen.lock());
         assert!(seen.len() > 3 * secret.len(), "the request, the response and the frame pass the relay");
         assert!(!secret.chunks(16).any(|part| seen.windows(16).any(|window| window == part)));
         is_tampering.store(true, Ordering::Relaxed);

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::Mutex;
 use std::time::SystemTime;
 
 use netlink_packet_route::link::InfoKind;
+use parking_lot::Mutex;
 use rtnetlink::LinkWireguard;
 use wireguard_control::{Backend, DeviceUpdate, InterfaceName, PeerConfigBuilder};
 
@@ -22,7 +22,6 @@ use super::device::{KernelPeer, read};
 use super::{PeerTraffic, WireguardStatus, interface_group, refused, threads};
 use crate::error::Error;
 use crate::linux::netlink::link::Link;
-use crate::linux::netlink::lock;
 use crate::linux::netlink::socket::Rtnl;
 use crate::linux::netns;
 use crate::model::observed::ObservedPeer;
@@ -137,7 +136,7 @@ pub(super) fn restart_handshakes(
     interface: &InterfaceRef,
     choose: impl FnOnce(&BTreeMap<PublicKey, KernelPeer>) -> BTreeSet<PublicKey>,
 ) -> Result<(), Error> {
-    let _alone = lock(&PEERS);
+    let _alone = PEERS.lock();
     let (seen, mut configs) = (read_peers(member, interface), Vec::new());
     for key in choose(&seen) {
         if let Some(KernelPeer { endpoint: Some(endpoint), allowed_ips, .. }) = seen.get(&key) {
@@ -192,7 +191,7 @@ pub(super) fn traffic(member: &str, interface: &InterfaceRef) -> Vec<PeerTraffic
 }
 
 fn update(member: &str, interface: &InterfaceRef, peers: Vec<PeerConfigBuilder>) -> Result<(), Error> {
-    let _alone = lock(&PEERS);
+    let _alone = PEERS.lock();
     apply(member, interface, DeviceUpdate::new().add_peers(&peers))
 }
 

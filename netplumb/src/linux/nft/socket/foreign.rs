@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use netlink_packet_netfilter::nftables::{GenMessage, NfTablesMessage};
+use parking_lot::Mutex;
 
 use super::NftSocket;
 use crate::linux::dump::nested;
@@ -33,7 +34,7 @@ impl PartialEq for ForeignChanges {
 impl NftSocket {
     pub(crate) fn foreign_changes(&self) -> io::Result<ForeignChanges> {
         let own = self.own_transactions()?;
-        let counted = lock(&own);
+        let counted = own.lock();
         let count = self.generation()?.wrapping_sub(*counted);
         Ok(ForeignChanges { own: own.clone(), count })
     }
@@ -41,7 +42,7 @@ impl NftSocket {
     /// Runs `commit`, and counts its transaction as this process's.
     pub(super) fn as_own(&self, commit: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let own = self.own_transactions()?;
-        let mut counted = lock(&own);
+        let mut counted = own.lock();
         // Without nf_tables this fails, but the batch has the clearer error.
         let before = self.generation();
         commit()?;
@@ -51,7 +52,7 @@ impl NftSocket {
     }
 
     fn own_transactions(&self) -> io::Result<Arc<Mutex<u32>>> {
-        let (cookie, mut all) = (cookie_of(self.as_fd())?, lock(&OWN));
+        let (cookie, mut all) = (cookie_of(self.as_fd())?, OWN.lock());
         Ok(all.get(&cookie).and_then(Weak::upgrade).unwrap_or_else(|| {
             let own = Arc::default();
             all.retain(|_, own| own.strong_count() > 0);
@@ -66,8 +67,4 @@ impl NftSocket {
         let id = nested(&reply, &[NFTA_GEN_ID]).and_then(|id| id.try_into().ok());
         Ok(u32::from_be_bytes(id.ok_or(io::ErrorKind::InvalidData)?))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
