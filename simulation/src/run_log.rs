@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::report::chart::{Axis, Chart, LineStyle, Scale, Series};
 use crate::report::{Page, human_bytes};
+use node::host::allocation::MemberKey;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -110,7 +111,7 @@ impl Entry {
                 continue;
             }
             self.live_members += 1.0;
-            let key = (host.clone(), *network, member.clone());
+            let key = MemberKey::new(host, *network, member);
             if ledger.has_lost_address(&key, record) || ledger.has_lost_ordinal(&key, record) {
                 self.conflicts += 1.0;
             }

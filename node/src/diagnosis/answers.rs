@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use gossip::Limit;
-use gossip::id::{HostId, MemberId};
+use gossip::id::HostId;
 use gossip::record::MemberState;
 use netplumb::kernel::{EchoSource, Kernel};
 use netplumb::plan::diff;
@@ -142,8 +142,6 @@ async fn drift<K: Kernel>(
 /// Collects the facts about the path that are available without querying the kernel.
 fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs {
     let entry = local.journal.durable().find(|e| e.member == query.member && e.network == query.network);
-    let key =
-        |host: &HostId, member: &MemberId| -> MemberKey { (host.clone(), query.network, member.clone()) };
     let ledger = &local.resources.ledger;
     let host = local.view.hosts.get(&query.other_host);
     let record = host.and_then(|h| h.records.members.get(&(query.network, query.other.clone())));
@@ -151,11 +149,15 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
     let other = host.zip(record).map(|(host, record)| RemoteMember {
         state: record.state,
         address: record.address,
-        owns_address: !ledger.has_lost_address(&key(&query.other_host, &query.other), record),
+        owns_address: !ledger
+            .has_lost_address(&MemberKey::new(&query.other_host, query.network, &query.other), record),
         liveness: host.liveness.as_str().to_owned(),
     });
     let own = entry.map(|entry| {
-        let has_lost = ledger.has_lost_address(&key(&local.here.host, &query.member), &entry.record());
+        let has_lost = ledger.has_lost_address(
+            &MemberKey::new(&local.here.host, query.network, &query.member),
+            &entry.record(),
+        );
         own_member(local, entry, !has_lost)
     });
     let network = local.desired.state.networks.get(&query.network.to_string()).cloned();

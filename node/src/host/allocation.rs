@@ -67,7 +67,22 @@ pub fn parse_subnet(text: &str) -> Result<Ipv4Net, String> {
 }
 
 /// Identifies a member in the region.
-pub type MemberKey = (HostId, NetworkId, MemberId);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberKey {
+    /// The member's host.
+    pub host: HostId,
+    /// The member's network.
+    pub network: NetworkId,
+    /// The member's id, which is unique on its host.
+    pub member: MemberId,
+}
+
+impl MemberKey {
+    /// Creates a key from copies of its parts.
+    pub fn new(host: &HostId, network: NetworkId, member: &MemberId) -> MemberKey {
+        MemberKey { host: host.clone(), network, member: member.clone() }
+    }
+}
 
 const UNTRACK_INTERVAL: Duration = Duration::from_secs(5);
 

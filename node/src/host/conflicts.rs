@@ -8,7 +8,7 @@ use gossip::record::{MemberState, NetworkRecord};
 
 use super::HostState;
 use super::allocation::allocator::{AddressRequirement, OrdinalRequirement};
-use super::allocation::{Claim, Requirements};
+use super::allocation::{Claim, MemberKey, Requirements};
 use super::event::EventKind;
 use super::model::Entry;
 
@@ -186,7 +186,7 @@ impl HostState {
 
     /// The replacements that a member needs for lost resources, if it lost any.
     pub(crate) fn lost_resources(&self, entry: &Entry) -> Option<Requirements> {
-        let key = (self.here.host.clone(), entry.network, entry.member.clone());
+        let key = MemberKey::new(&self.here.host, entry.network, &entry.member);
         let record = entry.record();
         let is_outside = !entry.claim.subnet.contains(&entry.address);
         let address = is_outside || self.resources.ledger.has_lost_address(&key, &record);

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::agent::{AgentState, Handle, HostRequest, Responder, hosts_of, wait_for_change};
+use crate::host::allocation::MemberKey;
 use crate::host::model::Entry;
 use crate::metrics::Metrics;
 use crate::networks::allocate::AllocationDelay;
@@ -119,7 +120,8 @@ pub(super) async fn answer(
     let member_state = member_state(&handle.state.borrow().gossiped);
     let is_awaited = responder.send(&true);
     if is_concerned(&state) && member_state.is_some_and(|state| starts_handshake(state, is_awaited)) {
-        handle.change(move |local| local.desired.remove_recent_member(&(from, key.0, key.1))).await.ok()?;
+        let member = MemberKey::new(&from, key.0, &key.1);
+        handle.change(move |local| local.desired.remove_recent_member(&member)).await.ok()?;
     }
     Some(())
 }

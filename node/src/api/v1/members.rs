@@ -17,6 +17,7 @@ use crate::api::ApiState;
 use crate::api::input::{Body, Path, Query};
 use crate::config::Config;
 use crate::error::Error;
+use crate::host::allocation::MemberKey;
 use crate::host::model::Entry;
 use crate::host::projection;
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
@@ -133,7 +134,7 @@ pub(crate) async fn list(
     let listening = listeners::ask(&api.agent.handle, asked).await;
     let ledger = state.ledger();
     let rows = state.view.members().map(|(host, standing, network, member, record)| {
-        let key = (host.clone(), *network, member.clone());
+        let key = MemberKey::new(host, *network, member);
         let own = state.journal.get(member);
         MemberRow {
             member: member.clone(),

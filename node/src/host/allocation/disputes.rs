@@ -78,7 +78,7 @@ impl Exclusive {
             Exclusive::Key(key) if claims.has_key(key) => claims.live().collect(),
             Exclusive::Key(_) => Vec::new(),
         };
-        let members = candidates.into_iter().map(|claim| (claim.host.clone(), network, claim.member.clone()));
+        let members = candidates.into_iter().map(|claim| MemberKey::new(&claim.host, network, &claim.member));
         members.filter(|member| self.counter(view, member).is_some()).collect()
     }
 
@@ -102,7 +102,7 @@ impl fmt::Display for Exclusive {
 impl Dispute {
     /// The holder's and the rival's counters. None if either has dropped its claim, or if the holder's host is down.
     fn counters(&self, view: &View) -> Option<(u64, u64)> {
-        view.hosts.get(&self.holder.0).filter(|host| host.liveness.is_up())?;
+        view.hosts.get(&self.holder.host).filter(|host| host.liveness.is_up())?;
         self.resource.counter(view, &self.holder).zip(self.resource.counter(view, &self.rival))
     }
 
@@ -186,7 +186,7 @@ impl Disputes {
         }
         self.late_subnets.retain(|(host, network)| displaced_subnet(&view, ledger, host, *network).is_some());
         let mut view = self.view.clone();
-        for Dispute { resource, rival: (host, network, member), .. } in self.rejected_claims() {
+        for Dispute { resource, rival: MemberKey { host, network, member }, .. } in self.rejected_claims() {
             let Some(records) = records_mut(&mut view, host) else { continue };
             let key = (*network, member.clone());
             match (resource, records.members.get_mut(&key)) {
@@ -227,7 +227,7 @@ impl Disputes {
             if !is_relevant || old == new {
                 return;
             }
-            let member = (change.host.clone(), *network, member.clone());
+            let member = MemberKey::new(change.host, *network, member);
             for resource in old.filter(at_zero).into_iter().flat_map(Exclusive::all_of) {
                 self.remove_zero_claim(&member, resource);
             }
@@ -243,8 +243,8 @@ impl Disputes {
     }
 
     fn check_new_claim(&mut self, rival: &MemberKey, resource: &Exclusive, ledger: &Ledger) {
-        for holder in resource.holders(rival.1, ledger, &self.view) {
-            let seen = self.seen_by.get(&rival.0).and_then(|seen| resource.counter(seen, &holder));
+        for holder in resource.holders(rival.network, ledger, &self.view) {
+            let seen = self.seen_by.get(&rival.host).and_then(|seen| resource.counter(seen, &holder));
             // Keys are random, so a second claim to the same key must be a copy.
             if seen.is_some() || matches!(resource, Exclusive::Key(_)) {
                 self.reject(Dispute { resource: resource.clone(), holder, rival: rival.clone() });
@@ -255,23 +255,22 @@ impl Disputes {
     /// Records a claim with counter 0. If two hosts claim a resource with that counter, one of the claims is forged. An
     /// agent that does not know which came first rejects both, but it never rejects its own host's claim.
     fn add_zero_claim(&mut self, member: &MemberKey, resource: Exclusive, before: &View) {
-        let (host, network, id) = member;
+        let MemberKey { host, network, member: id } = member;
         let hosts = self.at_zero.entry((*network, resource.clone())).or_default();
         hosts.entry(host.clone()).or_default().insert(id.clone());
         let others = hosts.iter().filter(|(other, _)| *other != host);
-        let others =
-            others.flat_map(|(other, ids)| ids.iter().map(|id| (other.clone(), *network, id.clone())));
+        let others = others.flat_map(|(other, ids)| ids.iter().map(|id| MemberKey::new(other, *network, id)));
         for other in &others.collect::<Vec<_>>() {
             // A claim's seniority: whether the opposing host must have seen it, and whether it was in this agent's
             // previous view.
             let age = |of: &MemberKey, against: &MemberKey| {
-                let views = [self.seen_by.get(&against.0).map(Arc::as_ref), Some(before)];
+                let views = [self.seen_by.get(&against.host).map(Arc::as_ref), Some(before)];
                 views.map(|view| view.and_then(|view| resource.counter(view, of)).is_some())
             };
             let both = [(member, other), (other, member)].map(|(holder, rival)| {
                 let dispute =
                     Dispute { resource: resource.clone(), holder: holder.clone(), rival: rival.clone() };
-                (dispute, holder.0 == self.local || age(holder, rival) >= age(rival, holder))
+                (dispute, holder.host == self.local || age(holder, rival) >= age(rival, holder))
             });
             if both.iter().all(|(dispute, _)| !self.late_claims.contains(dispute)) {
                 both.into_iter()
@@ -281,7 +280,8 @@ impl Disputes {
         }
     }
 
-    fn remove_zero_claim(&mut self, (host, network, id): &MemberKey, resource: Exclusive) {
+    fn remove_zero_claim(&mut self, member: &MemberKey, resource: Exclusive) {
+        let MemberKey { host, network, member: id } = member;
         let key = (*network, resource);
         let Some(hosts) = self.at_zero.get_mut(&key) else { return };
         hosts.entry(host.clone()).or_default().remove(id);
@@ -292,7 +292,7 @@ impl Disputes {
     }
 
     fn reject(&mut self, dispute: Dispute) {
-        let is_foreign = dispute.rival.0 != self.local && dispute.rival.0 != dispute.holder.0;
+        let is_foreign = dispute.rival.host != self.local && dispute.rival.host != dispute.holder.host;
         if is_foreign && dispute.counters(&self.view).is_some() {
             self.late_claims.insert(dispute);
         }
@@ -305,7 +305,7 @@ impl Disputes {
     /// Removes the members with late claims from a view before it is saved. A restarted agent that read those claims
     /// from disk would accept them.
     pub fn without_rivals(&self, mut view: Arc<View>) -> Arc<View> {
-        for Dispute { rival: (host, network, member), .. } in &self.late_claims {
+        for Dispute { rival: MemberKey { host, network, member }, .. } in &self.late_claims {
             let Some(host) = Arc::make_mut(&mut view).hosts.get_mut(host) else { continue };
             // Lower the version so that gossip replaces these records, and drop the signature so that they are left out
             // of snapshots.
@@ -319,14 +319,15 @@ impl Disputes {
 
     /// The counter that a member of this host needs to beat all late claims against it. None if there are none.
     pub fn counter_to_win(&self, member: &MemberId) -> Option<u64> {
-        let against = self.late_claims.iter().filter(|d| d.holder.0 == self.local && d.holder.2 == *member);
+        let against =
+            self.late_claims.iter().filter(|d| d.holder.host == self.local && d.holder.member == *member);
         against.filter_map(|dispute| Some(dispute.counters(&self.view)?.1.saturating_sub(1))).min()
     }
 
     /// The hosts whose records are partly left out of the view, each with a description of one rejected claim.
     pub fn rejected(&self, ledger: &Ledger) -> BTreeMap<HostId, String> {
-        let claims = self.rejected_claims().map(|Dispute { resource, holder: (host, _, member), rival }| {
-            (rival.0.clone(), format!("{resource} of member {member} on host {host}"))
+        let claims = self.rejected_claims().map(|Dispute { resource, holder, rival }| {
+            (rival.host.clone(), format!("{resource} of member {} on host {}", holder.member, holder.host))
         });
         let subnets = self.late_subnets.iter().map(|(host, network)| {
             (host.clone(), format!("another subnet for network {}", ledger.networks.written(*network)))
@@ -349,8 +350,8 @@ fn hosts_with_subnet(view: &View, network: NetworkId, subnet: Ipv4Net) -> usize 
     records.filter(|record| record.subnet == subnet).count()
 }
 
-fn live_record<'v>(view: &'v View, (host, network, member): &MemberKey) -> Option<&'v MemberRecord> {
-    let record = view.hosts.get(host)?.records.members.get(&(*network, member.clone()))?;
+fn live_record<'v>(view: &'v View, key: &MemberKey) -> Option<&'v MemberRecord> {
+    let record = view.hosts.get(&key.host)?.records.members.get(&(key.network, key.member.clone()))?;
     (record.state != MemberState::Released).then_some(record)
 }
 

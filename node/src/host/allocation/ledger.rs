@@ -96,10 +96,10 @@ impl Ledger {
             self.apply_host(change, &mut applied, &mut rivals);
         }
         for change in &changes.vanished {
-            applied.networks.add_addresses(change.key.1, None);
+            applied.networks.add_addresses(change.key.network, None);
             self.apply_vanished(change);
         }
-        for (host, network, member) in rivals {
+        for MemberKey { host, network, member } in rivals {
             let records = changes.view.hosts.get(&host).map(|host| &host.records);
             let record = records.and_then(|records| records.members.get(&(network, member)));
             applied.networks.add_addresses(network, record.map(|record| record.address));
@@ -187,13 +187,13 @@ impl Ledger {
 
     /// Whether another member holds this member's address.
     pub fn has_lost_address(&self, key: &MemberKey, record: &MemberRecord) -> bool {
-        self.claims(key.1).address_holder(record.address).is_some_and(|holder| !holder.is_of(key))
+        self.claims(key.network).address_holder(record.address).is_some_and(|holder| !holder.is_of(key))
     }
 
     /// Whether another member holds this member's ordinal.
     pub fn has_lost_ordinal(&self, key: &MemberKey, record: &MemberRecord) -> bool {
         let Some(ordinal) = record.ordinal else { return false };
-        let holder = self.claims(key.1).ordinal_holder(record.app, &record.process_type, ordinal);
+        let holder = self.claims(key.network).ordinal_holder(record.app, &record.process_type, ordinal);
         holder.is_some_and(|holder| !holder.is_of(key))
     }
 
@@ -217,7 +217,7 @@ impl Ledger {
                 return;
             }
             if from.is_none() {
-                applied.new_members.push(((*id).clone(), *network, member.clone()));
+                applied.new_members.push(MemberKey::new(id, *network, member));
             }
             if !self.tracked.has(network) {
                 return applied.networks.add_addresses(*network, None);
@@ -233,13 +233,13 @@ impl Ledger {
             }
             for record in records {
                 let others = claims.same_ordinal(record).filter(|c| c.host != **id || c.member != *member);
-                rivals.extend(others.map(|c| (c.host.clone(), *network, c.member.clone())));
+                rivals.extend(others.map(|c| MemberKey::new(&c.host, *network, &c.member)));
             }
         });
     }
 
     fn apply_vanished(&mut self, VanishedChange { key, old, new }: &VanishedChange) {
-        let (host, network, member) = key;
+        let MemberKey { host, network, member } = key;
         if !self.tracked.has(network) {
             return;
         }

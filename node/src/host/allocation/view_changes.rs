@@ -22,10 +22,10 @@ pub struct ViewChanges<'v> {
 }
 
 /// A change to one vanished member.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct VanishedChange<'v> {
     /// The member.
-    pub key: &'v MemberKey,
+    pub key: MemberKey,
     /// The member's entry in the old view.
     pub old: Option<&'v VanishedMember>,
     /// The member's entry in the new view.
@@ -37,8 +37,9 @@ impl<'v> ViewChanges<'v> {
     pub fn between(old: &'v View, new: &'v View) -> ViewChanges<'v> {
         let hosts = new.host_changes_since(old).filter(|change| !is_same(change.old, change.new)).collect();
         let mut changes = ViewChanges { hosts, vanished: Vec::new(), view: new };
-        each_change(&old.vanished_members, &new.vanished_members, |key, old, new| {
+        each_change(&old.vanished_members, &new.vanished_members, |(host, network, member), old, new| {
             if old.map(|v| v.since) != new.map(|v| v.since) || old != new {
+                let key = MemberKey::new(host, *network, member);
                 changes.vanished.push(VanishedChange { key, old, new });
             }
         });

@@ -166,8 +166,8 @@ fn addressed_peer(
     own: &BTreeMap<String, Member>,
 ) -> Option<AddressedPeer> {
     let (key, host, record) = held(inputs.view, inputs.ledger, id, holder)?;
-    let remote = key.0 != inputs.here.host;
-    if !remote && !own.contains_key(key.2.as_str()) {
+    let remote = key.host != inputs.here.host;
+    if !remote && !own.contains_key(key.member.as_str()) {
         return None;
     }
     let public = PublicKey(record.key.0);
@@ -234,7 +234,7 @@ pub(super) fn held<'v>(
     let record = host.records.members.get(&(network, holder.member.clone()))?;
     // With an address of another network, its member could pose as one of that network to containers that are in both.
     let is_beyond_limit = host.is_limited() && !ledger.networks.contains(network, record.address);
-    (!is_beyond_limit).then(|| ((holder.host.clone(), network, holder.member.clone()), host, record))
+    (!is_beyond_limit).then(|| (MemberKey::new(&holder.host, network, &holder.member), host, record))
 }
 
 fn own_members<'e>(
@@ -250,7 +250,7 @@ fn own_members<'e>(
 }
 
 fn has_conflict(inputs: &Inputs<'_>, entry: &Entry) -> bool {
-    let key = (inputs.here.host.clone(), entry.network, entry.member.clone());
+    let key = MemberKey::new(&inputs.here.host, entry.network, &entry.member);
     inputs.ledger.has_lost_address(&key, &entry.record())
 }
 

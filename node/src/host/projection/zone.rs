@@ -59,7 +59,7 @@ pub fn zone_member(
 
 /// The TXT record of a member: human-readable details.
 fn txt_record(key: &MemberKey, record: &MemberRecord) -> TxtRecord {
-    let (host, _, member) = key;
+    let MemberKey { host, member, .. } = key;
     let ports = record.ports.iter().map(|port| format!("port={port}"));
     [format!("member={member}"), format!("host={host}"), format!("address={}", record.address)]
         .into_iter()

@@ -38,8 +38,8 @@ pub struct Claim {
 
 impl Claim {
     /// Whether this claim belongs to the given member.
-    pub(super) fn is_of(&self, (host, _, member): &MemberKey) -> bool {
-        (&self.host, &self.member) == (host, member)
+    pub(super) fn is_of(&self, key: &MemberKey) -> bool {
+        self.host == key.host && self.member == key.member
     }
 }
 

@@ -9,7 +9,7 @@ use crate::host::allocation::vni_candidate;
 use tokio::time::Instant;
 
 fn key(name: &str, id: u64) -> MemberKey {
-    (host(name), pn(), member(id))
+    MemberKey { host: host(name), network: pn(), member: member(id) }
 }
 
 #[test]
@@ -196,7 +196,7 @@ proptest! {
         let mut held = 0;
         for (name, h) in region.view.hosts.iter().filter(|(_, h)| h.liveness != Liveness::Expired) {
             for ((pn, id), record) in h.records.members.iter().filter(|(_, r)| r.state != MemberState::Released) {
-                let key = (name.clone(), *pn, id.clone());
+                let key = MemberKey::new(name, *pn, id);
                 let holder = ledger.claims(*pn).address_holder(record.address).unwrap();
                 let holds = (&holder.host, &holder.member) == (name, id);
                 prop_assert_eq!(!holds, ledger.has_lost_address(&key, record));
