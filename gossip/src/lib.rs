@@ -27,6 +27,7 @@ pub use error::{JoinError, PublishError, PublishErrors};
 pub use membership::handle::{Gossip, NodeRequest};
 pub use membership::invitation;
 pub use membership::join::JoinAttempt;
+pub use records::ability::Ability;
 pub use records::liveness::{Liveness, Timings};
 pub use records::view::{KnownHost, View};
 pub use records::{liveness, port, record, stand_in, view};

@@ -1,5 +1,6 @@
 //! What hosts publish, and the view of the region that their records add up to. Pure.
 
+pub(crate) mod ability;
 mod confine;
 pub(crate) mod delta;
 pub mod liveness;

@@ -10,6 +10,7 @@ use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::ability::Ability;
 use super::liveness::Liveness;
 use super::record::{
     CERTIFICATE_KEY, HostRecord, Keeper, Key, MemberRecord, MemberState, NetworkRecord, Record, SEAL_KEY,
@@ -164,16 +165,13 @@ impl Host {
         self.source == RecordSource::Disk && self.release() == Some(FIRST_RELEASE)
     }
 
-    /// Whether its agent refuses limited hosts.
-    pub fn predates_limits(&self) -> bool {
-        !self.is_limited() && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0" | "0.3.0" | "0.4.0"))
-    }
-
-    /// Whether its agent knows neither stable addresses nor rules.
-    pub fn predates_rules(&self) -> bool {
-        self.records.host.rules.is_none()
-            && !self.is_limited()
-            && matches!(self.release(), Some(FIRST_RELEASE | "0.2.0"))
+    /// Whether its agent has an ability.
+    pub fn supports(&self, ability: Ability) -> bool {
+        // Only an agent with all of today's abilities can have a limit, whatever version it claims.
+        if self.is_limited() || (ability == Ability::Rules && self.records.host.rules.is_some()) {
+            return true;
+        }
+        self.release().is_none_or(|release| ability.is_in_release(release))
     }
 }
 

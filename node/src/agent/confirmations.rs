@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use gossip::Ability;
 use gossip::View;
 use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
@@ -38,7 +39,7 @@ pub(crate) fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = 
 pub(crate) fn old_hosts(view: &View, network: NetworkId) -> Option<String> {
     // This host's own records may not be sealed yet, but they have a version.
     let old = hosts_of(view, network)
-        .filter(|(_, host)| host.liveness != Liveness::Expired && host.predates_rules());
+        .filter(|(_, host)| host.liveness != Liveness::Expired && !host.supports(Ability::Rules));
     let old: Vec<&str> = old.map(|(host, _)| host.as_str()).collect();
     (!old.is_empty()).then(|| old.join(", "))
 }
@@ -69,7 +70,7 @@ where
     let ask = |(id, host): (HostId, Host)| async move {
         let response = match host.liveness {
             Liveness::Dead | Liveness::Restarting => Err(format!("its agent is {}", host.liveness.as_str())),
-            _ if id != handle.host && host.predates_rules() => {
+            _ if id != handle.host && !host.supports(Ability::Rules) => {
                 Err("its agent is too old; upgrade it".to_owned())
             }
             _ => handle.ask(&id, request, TIMEOUT + Duration::from_secs(1)).await.flatten(),

@@ -1,5 +1,6 @@
 //! Limited hosts, for their issuer: when one may be invited, what becomes of its former key, and what can go wrong.
 
+use gossip::Ability;
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
 use gossip::view::RecordSource;
 use gossip::{Limit, View, unix_s};
@@ -30,7 +31,7 @@ pub(crate) fn unknown_network(network: &IdOrName<NetworkId>) -> Error {
 
 fn older_hosts(view: &View) -> Option<String> {
     let older = Vec::from_iter(
-        view.remaining_hosts().filter(|(_, host)| host.predates_limits()).map(|(id, _)| id.as_str()),
+        view.remaining_hosts().filter(|(_, host)| !host.supports(Ability::Limits)).map(|(id, _)| id.as_str()),
     );
     (!older.is_empty()).then(|| older.join(", "))
 }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use gossip::Ability;
 use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::view::Host;
 use netplumb::netlink::default_address;
 use netplumb::netns;
 
@@ -210,9 +210,8 @@ fn only_drained(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
 
 /// The hosts of a network whose agents ignore `warren.balance=always`.
 fn hosts_without_always(state: &AgentState, network: NetworkId) -> Option<String> {
-    let is_old = |host: &Host| host.predates_rules() || host.release() == Some("0.3.0");
-    let old =
-        hosts_of(&state.view, network).filter(|(_, host)| host.liveness != Liveness::Expired && is_old(host));
+    let old = hosts_of(&state.view, network)
+        .filter(|(_, host)| host.liveness != Liveness::Expired && !host.supports(Ability::StableApps));
     let old = Vec::from_iter(old.map(|(host, _)| host.as_str()));
     (!old.is_empty()).then(|| old.join(", "))
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
-use gossip::view::{FIRST_RELEASE, Host};
-use gossip::{Identity, Liveness};
+use gossip::view::Host;
+use gossip::{Ability, Identity, Liveness};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
@@ -47,10 +47,12 @@ pub(super) async fn ask(handle: &Handle, identity: &Identity, key: VerifyingKey)
     let own = confirm(handle, identity, &request).await;
     let (view, mut spread, mut live) = (handle.snapshot().view, RevocationSpread::default(), BTreeMap::new());
     for (id, host) in view.remaining_hosts().filter(|(id, host)| **id != handle.host && !has_key(host, key)) {
-        match (host.liveness, host.release()) {
-            (Liveness::Dead | Liveness::Expired, _) => spread.away.push(id.clone()),
-            (_, Some(FIRST_RELEASE | "0.2.0" | "0.3.0")) => spread.older.push(id.clone()),
-            _ => _ = live.insert(id, host),
+        if matches!(host.liveness, Liveness::Dead | Liveness::Expired) {
+            spread.away.push(id.clone());
+        } else if host.supports(Ability::ConfirmRevocations) {
+            live.insert(id, host);
+        } else {
+            spread.older.push(id.clone());
         }
     }
     spread.asked = ask_hosts(handle, live, &request).await;

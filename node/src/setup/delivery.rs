@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
+use semver::Version;
+
 use super::inspection::Inspection;
 use super::ssh::{Shell, ShellOutput, quote};
 use crate::error::{Error, ErrorKind};
@@ -120,7 +122,7 @@ impl Delivery {
             .map(|(_, new)| new)
             .chain(&before)
             .next()
-            .filter(|of| release(of) < Some(vec![0, 5]))
+            .filter(|of| release(of) < Some(Version::new(0, 5, 0)))
         {
             return Err(Error::invalid(format!(
                 "the binary is {version}, but this command needs 0.5.0 or newer"
@@ -159,14 +161,11 @@ impl Delivery {
     }
 }
 
-/// The numbers in the output of `warren version`.
-fn release(line: &str) -> Option<Vec<u32>> {
-    line.strip_prefix("warren ")?
-        .split([' ', '-'])
-        .next()?
-        .split('.')
-        .map(|number| number.parse().ok())
-        .collect()
+/// The release in the output of `warren version`. A release candidate counts as its release.
+fn release(line: &str) -> Option<Version> {
+    let word = line.strip_prefix("warren ")?.split(' ').next()?;
+    let version = Version::parse(word).ok()?;
+    Some(Version::new(version.major, version.minor, version.patch))
 }
 
 /// Inspects the machine with the binary at `path`.
