@@ -21,6 +21,8 @@ pub mod members;
 mod metrics;
 pub mod networks;
 pub mod paths;
+#[cfg(test)]
+mod reference_tests;
 mod region;
 pub mod rules;
 mod runtimes;

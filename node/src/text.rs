@@ -1,10 +1,9 @@
-//! Text for terminals and logs. The submodules describe the output: its JSON schemas, its former names, and the reference
-//! pages.
+//! Text for terminals and logs. The submodules describe the output: its JSON schemas and its former names.
 
 pub(crate) mod deprecated;
-pub(crate) mod placement_names;
 #[cfg(test)]
-pub(crate) mod reference;
+pub(crate) mod markdown;
+pub(crate) mod placement_names;
 pub(crate) mod schema;
 
 use std::borrow::Cow;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use super::routes::describe;
-use crate::text::reference::{cell, sentences};
+use crate::text::markdown::{cell, sentences};
 
 const INTRODUCTION: &str = "\
 # HTTP API

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::{Arg, Command, CommandFactory as _};
 
 use super::Cli;
-use crate::text::reference::{cell, escaped, sentences};
+use crate::text::markdown::{cell, escaped, sentences};
 
 pub(crate) fn page() -> String {
     let mut root = Cli::command();

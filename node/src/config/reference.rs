@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::file::ConfigFile;
 use super::sources::KEYS;
-use crate::text::reference::cell;
+use crate::text::markdown::cell;
 
 const INTRODUCTION: &str = "\
 # Configuration

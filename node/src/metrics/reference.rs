@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::families::FAMILIES;
 use crate::text::deprecated;
-use crate::text::reference::sentences;
+use crate::text::markdown::sentences;
 
 const INTRODUCTION: &str = "\
 # Metrics
