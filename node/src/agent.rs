@@ -20,7 +20,7 @@ pub(crate) use confirmations::{
     wait_for_change,
 };
 pub(crate) use event_loop::{RunningLoop, TICK, interval};
-pub(crate) use findings::Findings;
+pub(crate) use findings::{FindingSlot, Findings};
 pub use handle::Handle;
 pub(crate) use handle::{kernel_timeout, lost_at_restart, stopping};
 pub use persist::JournalStatus;

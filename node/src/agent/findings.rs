@@ -15,7 +15,8 @@ use crate::metrics::Samples;
 
 type FindingSource = Box<dyn Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + Sync>;
 
-/// The sources of an agent's findings. Nothing is stored, so a finding ends with its cause. Clones share their sources.
+/// The sources of an agent's findings. They are asked each time, so a finding ends with its cause. Clones share their
+/// sources.
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
     sources: Arc<RwLock<Vec<FindingSource>>>,
@@ -23,7 +24,30 @@ pub(crate) struct Findings {
     scrape: Arc<Mutex<()>>,
 }
 
+/// The findings of a task that checks something by itself. Clones share their content.
+#[derive(Clone, Default)]
+pub(crate) struct FindingSlot(Arc<RwLock<Vec<Finding>>>);
+
+impl FindingSlot {
+    /// Replaces the findings with those of the latest check.
+    pub(crate) fn set(&self, findings: impl IntoIterator<Item = Finding>) {
+        *self.0.write() = findings.into_iter().collect();
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.write().clear();
+    }
+}
+
 impl Findings {
+    /// Adds an empty slot.
+    pub(crate) fn slot(&self) -> FindingSlot {
+        let slot = FindingSlot::default();
+        let content = slot.0.clone();
+        self.add(move |_, _| content.read().clone());
+        slot
+    }
+
     /// Adds a function that says what is wrong now. It may read files and enter containers.
     pub(crate) fn add(&self, source: impl Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + Sync + 'static) {
         self.sources.write().push(Box::new(source));

@@ -136,9 +136,7 @@ async fn serve(
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
     let api = Api::serve(api, socket, http)?;
-    if let Some(finding) = group::share_socket(&config) {
-        agent.findings.add(move |_, _| vec![finding.clone()]);
-    }
+    agent.findings.slot().set(group::share_socket(&config));
     tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
     service::ready(&format!("serving host {} of region {}", config.host, config.region));
     let moved = tokio::select! {

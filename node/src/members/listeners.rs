@@ -11,10 +11,10 @@ use gossip::id::{HostId, MemberId};
 use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::{Handle, HostRequest, Registry, Responder};
+use crate::agent::{FindingSlot, Handle, HostRequest, Registry, Responder};
 use crate::dns::ReachableNames;
 use crate::finding::Finding;
 use crate::host::HostState;
@@ -46,12 +46,12 @@ impl HostRequest for ListListeners {
 
 impl Starts {
     pub(super) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) -> Starts {
-        let ((new, mut entries), (failure, failed)) = (mpsc::unbounded_channel(), watch::channel(None));
+        let (new, mut entries) = mpsc::unbounded_channel();
         let context = (handle.clone(), kernel.clone());
         let listing = context.clone();
         registry
             .handle(move |(_, limit), request, responder| list(listing.clone(), limit, request, responder));
-        registry.findings.add(move |_, _| Vec::from_iter(failed.borrow().clone()));
+        let failure = registry.findings.slot();
         let follow = move |entry| wait_for_listener(context.clone(), entry, failure.clone());
         registry
             .spawn(stream::poll_fn(move |task| entries.poll_recv(task)).for_each_concurrent(None, follow));
@@ -83,7 +83,7 @@ async fn list<K: Kernel>(
 async fn wait_for_listener<K: Kernel>(
     (handle, kernel): (Handle, Arc<K>),
     entry: Entry,
-    failure: watch::Sender<Option<Finding>>,
+    failure: FindingSlot,
 ) {
     let started = Instant::now();
     let result = loop {
@@ -94,7 +94,7 @@ async fn wait_for_listener<K: Kernel>(
         sleep((started.elapsed() / 10).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1])).await;
     };
     if kernel.netns_exists(&entry.netns, entry.inode).await {
-        failure.send_replace(result.err().map(|error| {
+        failure.set(result.err().map(|error| {
             let what = format!("new containers get connections before they listen: {error}");
             let fix =
                 "load the kernel module tcp_diag; the agent checks again when the next container starts";

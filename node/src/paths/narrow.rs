@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::quic::{Links, NarrowLine, narrow_line};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::plan::relays;
@@ -18,12 +17,11 @@ const LOOK_PAUSE: Duration = Duration::from_secs(10);
 const LOST_MIN: u64 = 5;
 
 pub(super) fn watch_lines(handle: Handle, registry: &mut Registry, links: Links) {
-    let (report, findings) = watch::channel(Vec::new());
-    registry.findings.add(move |_, _| findings.borrow().clone());
+    let findings = registry.findings.slot();
     registry.spawn(async move {
         // The lost packets of each link when its line was last found wide enough.
         let mut cleared = BTreeMap::new();
-        while !report.is_closed() {
+        loop {
             sleep(LOOK_PAUSE).await;
             let (state, mut lost, mut has_detour) = (handle.snapshot(), BTreeMap::new(), false);
             for (id, relay) in relays(&state.view) {
@@ -51,7 +49,7 @@ pub(super) fn watch_lines(handle: Handle, registry: &mut Registry, links: Links)
             );
             cleared.extend(doubtful.iter().filter_map(|at| Some((*at, lost[at]?))));
             cleared.retain(|at, _| lost.contains_key(at) && !narrow.contains_key(at));
-            report.send_replace(narrow.into_iter().map(finding).collect());
+            findings.set(narrow.into_iter().map(finding));
         }
     });
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use gossip::Identity;
 use gossip::quic::{Links, bind_tcp, serve_tcp};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::agent::{Registry, TICK};
@@ -27,16 +26,15 @@ pub(crate) fn failure(address: SocketAddr, error: &io::Error) -> Finding {
 
 /// The agent runs without the port too, and keeps trying.
 pub(super) fn listen(registry: &mut Registry, links: Links, address: SocketAddr, identity: Arc<Identity>) {
-    let (report, finding) = watch::channel(None);
-    registry.findings.add(move |_, _| Vec::from_iter(finding.borrow().clone()));
+    let findings = registry.findings.slot();
     registry.spawn(async move {
         let serve = async || {
             let listener = bind_tcp(address)?;
-            report.send_replace(None);
+            findings.clear();
             serve_tcp(&links, listener, &identity).await
         };
         while let Err(error) = serve().await {
-            report.send_replace(Some(failure(address, &error)));
+            findings.set([failure(address, &error)]);
             sleep(TICK).await;
         }
     });

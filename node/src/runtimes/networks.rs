@@ -70,8 +70,7 @@ pub(crate) fn follow(
     findings: &Findings,
 ) -> (RuntimeNetworks, impl Future<Output = ()> + use<>) {
     let (requests, mut requested) = mpsc::channel::<oneshot::Sender<()>>(REQUESTS_MAX);
-    let (report, problems) = watch::channel(Vec::new());
-    findings.add(move |_, _| problems.borrow().clone());
+    let problems = findings.slot();
     let (removing, is_removing) = watch::channel(false);
     let (mirror, mirrored) = watch::channel(BTreeSet::new());
     let task = async move {
@@ -96,7 +95,7 @@ pub(crate) fn follow(
                     .iter()
                     .zip(&mut present)
                     .map(|(runtime, present)| runtime.check(&handle, &config, present, &removing));
-                report.send_replace(futures::future::join_all(updates).await.concat());
+                problems.set(futures::future::join_all(updates).await.concat());
                 mirror.send_replace(present.iter().flat_map(|present| &present.by_agent).copied().collect());
                 (applied, next_check) = (wanted, Instant::now() + CHECK_INTERVAL);
             }

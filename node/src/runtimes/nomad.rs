@@ -70,8 +70,8 @@ fn attached(api: &ApiState) -> Vec<String> {
 }
 
 async fn keep_rules(api: &ApiState) {
-    let ((report, problems), subnet) = (watch::channel(Vec::new()), api.config.nomad.subnet);
-    api.agent.findings.add(move |_, _| problems.borrow().clone());
+    let findings = api.agent.findings.slot();
+    let subnet = api.config.nomad.subnet;
     let finding = |subject: &str, what: String, fix: &str| {
         Finding::problem("nomad-rules-missing", Impact::Containers, subject, what, fix)
     };
@@ -81,7 +81,7 @@ async fn keep_rules(api: &ApiState) {
         sleep(RULES_INTERVAL).await;
         let is_needed = !attached(api).is_empty();
         let restore = move || if is_needed { outside::restore(subnet) } else { Ok(Vec::new()) };
-        report.send_replace(match tokio::task::spawn_blocking(restore).await {
+        findings.set(match tokio::task::spawn_blocking(restore).await {
             Ok(Ok(intact)) => {
                 lacking.retain(|id| !intact.contains(id) && attached(api).contains(id));
                 let what = |id| {

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::docker::engine::{Container, Engine, RuntimeEvent};
 use super::hints::Caller;
 use super::networks::ContainerRuntime;
+use crate::agent::FindingSlot;
 use crate::api::ApiState;
 use crate::error::{Error, ErrorKind};
 use crate::finding::{Finding, Impact};
@@ -39,8 +40,7 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 pub async fn follow(api: ApiState, socket: PathBuf) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
     let is_docker = runtime.is_docker;
-    let (findings, reported) = watch::channel(Vec::new());
-    api.agent.findings.add(move |_, _| reported.borrow().clone());
+    let findings = api.agent.findings.slot();
     let mut watcher = Watcher {
         findings,
         api,
@@ -61,7 +61,7 @@ pub async fn follow(api: ApiState, socket: PathBuf) {
             ended = watcher.work(&backlog, &subscribed) => ended,
         };
         tracing::debug!("cannot watch containers: {error}");
-        watcher.findings.send_replace(Vec::new());
+        watcher.findings.clear();
         // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
         // would lose its address.
         let is_unidentified = |entry: &Entry| entry.endpoint_id().is_some() && !entry.is_identified();
@@ -100,7 +100,7 @@ struct Watcher {
     runtime: ContainerRuntime,
     socket: PathBuf,
     survey: Survey,
-    findings: watch::Sender<Vec<Finding>>,
+    findings: FindingSlot,
     /// By id.
     failed: BTreeMap<String, Failed>,
     /// The containers that got their stop signal, or have started again, until their members say so.
@@ -194,7 +194,7 @@ impl Watcher {
                 finding.without_fix_in_message()
             })
         }));
-        self.findings.send_replace(findings);
+        self.findings.set(findings);
         let (mut inventory, before) =
             (self.survey.inventory(&self.api.config.region), journal.host.inventories.get(&self.socket));
         // A container that could not be inspected may be the last one of an image that cannot be read again.

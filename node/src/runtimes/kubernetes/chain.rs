@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use serde_json::json;
-use tokio::sync::watch;
 
 use crate::api::ApiState;
 use crate::config::{Config, Kubernetes};
@@ -81,15 +80,14 @@ fn update(config: &Config) -> anyhow::Result<()> {
 }
 
 pub(super) async fn keep(api: &ApiState) {
-    let (failure, failed) = watch::channel(None);
-    api.agent.findings.add(move |_, _| Vec::from_iter(failed.borrow().clone()));
+    let findings = api.agent.findings.slot();
     loop {
         let config = api.config.clone();
         let updating =
             tokio::task::spawn_blocking(move || update(&config).err().map(|error| finding(&config, &error)));
         let Ok(found) = updating.await else { return };
-        failure.send_replace(found);
-        if api.config.kubernetes.networks.is_empty() && failure.borrow().is_none() {
+        findings.set(found.clone());
+        if api.config.kubernetes.networks.is_empty() && found.is_none() {
             return;
         }
         tokio::time::sleep(INTERVAL).await;

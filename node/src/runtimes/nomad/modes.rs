@@ -7,7 +7,6 @@ use std::{fs, io};
 use blake2::{Blake2s256, Digest as _};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::outside;
@@ -34,8 +33,7 @@ pub fn agent_pids() -> Vec<i32> {
 }
 
 pub(super) async fn keep(api: &ApiState) {
-    let (report, problems) = watch::channel(Vec::new());
-    api.agent.findings.add(move |_, _| problems.borrow().clone());
+    let problems = api.agent.findings.slot();
     // The processes that may have read older lists, each with the time at which to reload it.
     let mut outdated = BTreeMap::<i32, Instant>::new();
     loop {
@@ -44,7 +42,7 @@ pub(super) async fn keep(api: &ApiState) {
         else {
             return;
         };
-        report.send_replace(findings);
+        problems.set(findings);
         if has_changed {
             agent_pids()
                 .into_iter()
