@@ -2,16 +2,12 @@
 
 pub mod cdi;
 pub mod cni;
-pub mod cni_lists;
 pub mod docker;
 mod hints;
 pub mod hook;
-pub mod kubernetes;
 pub mod netavark;
 pub mod networks;
-pub mod nomad;
-mod orchestrator_api;
-mod placements;
+pub mod orchestrators;
 pub mod podman;
 pub mod processes;
 pub mod removal;

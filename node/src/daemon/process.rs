@@ -37,7 +37,8 @@ use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
 use crate::runtimes::docker::Plugin;
-use crate::runtimes::{cdi, cni, kubernetes, networks, nomad, watch};
+use crate::runtimes::orchestrators::{kubernetes, nomad};
+use crate::runtimes::{cdi, cni, networks, watch};
 use crate::store::{DirStore, Store as _};
 
 /// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.

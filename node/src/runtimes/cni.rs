@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 
 use self::deferred::DetachNote;
 use self::input::{Attachment, KEYS, NetworkConfig};
-use super::cni_lists::VERSIONS;
 use super::hints::Caller;
+use super::orchestrators::cni_lists::VERSIONS;
 use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
 use crate::client::{Client, member_path};

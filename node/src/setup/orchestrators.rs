@@ -10,8 +10,9 @@ use crate::client::block_on;
 use crate::config::{Config, DEFAULT_PATH, NamespaceGrant};
 use crate::error::Error;
 use crate::region::address;
-use crate::runtimes::kubernetes::{self, chain};
-use crate::runtimes::{cni_lists, nomad, processes};
+use crate::runtimes::orchestrators::kubernetes::{self, chain};
+use crate::runtimes::orchestrators::{cni_lists, nomad};
+use crate::runtimes::processes;
 use crate::text::count;
 use crate::text::placement_names::IN_NAMESPACE;
 

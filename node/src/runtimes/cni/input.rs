@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use crate::config::NamespaceGrant;
-use crate::runtimes::orchestrator_api::or_empty;
+use crate::runtimes::orchestrators::http::or_empty;
 
 /// The network's configuration.
 #[derive(Debug, Default, Deserialize)]

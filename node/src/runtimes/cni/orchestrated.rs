@@ -13,8 +13,8 @@ use crate::config::Nomad;
 use crate::error::Error;
 use crate::host::model::PlacementId;
 use crate::members::attach::AttachOptions;
-use crate::runtimes::kubernetes::{self, pod};
-use crate::runtimes::nomad::outside::OutsideLink;
+use crate::runtimes::orchestrators::kubernetes::{self, pod};
+use crate::runtimes::orchestrators::nomad::outside::OutsideLink;
 use crate::text::placement_names::alias;
 
 impl Invocation {

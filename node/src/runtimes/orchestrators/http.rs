@@ -144,7 +144,7 @@ pub(super) async fn json<T: DeserializeOwned>(response: Response<Incoming>) -> a
 }
 
 /// Go writes an empty list or map as `null`.
-pub(super) fn or_empty<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
+pub fn or_empty<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
     from: D,
 ) -> Result<T, D::Error> {
     <Option<T> as serde::Deserialize>::deserialize(from).map(Option::unwrap_or_default)

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::allocation::{NomadAllocation, NomadChecks};
 pub use self::modes::{agent_pids, set_stamp};
-use super::orchestrator_api::{ApiAccess, ApiConnection, TIMEOUT, json, read_text, within};
+use super::http::{ApiAccess, ApiConnection, TIMEOUT, json, read_text, within};
 use super::placements::{self, Placement, PlacementReport};
 use crate::api::ApiState;
 use crate::config::{Config, Nomad};

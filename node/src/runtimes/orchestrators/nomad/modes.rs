@@ -14,8 +14,8 @@ use crate::agent::TICK;
 use crate::api::ApiState;
 use crate::config::{Config, Nomad};
 use crate::finding::Finding;
-use crate::runtimes::cni_lists::{self, PluginList};
 use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
+use crate::runtimes::orchestrators::cni_lists::{self, PluginList};
 use crate::runtimes::processes;
 use crate::store::write_whole;
 

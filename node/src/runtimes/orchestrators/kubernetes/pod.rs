@@ -8,7 +8,7 @@ use crate::config::NamespaceGrant;
 use crate::finding::Finding;
 use crate::host::model::PlacementId;
 use crate::members::ignored_option;
-use crate::runtimes::placements::{Placement, PlacementState};
+use crate::runtimes::orchestrators::placements::{Placement, PlacementState};
 
 /// The annotation that lists a pod's networks.
 pub const NETWORK: &str = "warren.network";

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::finding::Finding;
-use crate::runtimes::orchestrator_api::or_empty;
-use crate::runtimes::placements::{Placement, PlacementState};
+use crate::runtimes::orchestrators::http::or_empty;
+use crate::runtimes::orchestrators::placements::{Placement, PlacementState};
 use crate::text::shell_word;
 
 /// The events with which a task that is still called running begins to end.

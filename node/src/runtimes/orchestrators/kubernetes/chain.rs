@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::api::ApiState;
 use crate::config::{Config, Kubernetes};
 use crate::finding::{Finding, Impact};
-use crate::runtimes::cni_lists::{self, PluginList, VERSIONS};
+use crate::runtimes::orchestrators::cni_lists::{self, PluginList, VERSIONS};
 
 /// Where k3s and other clusters have their list.
 pub const CONFIG_DIRS: [&str; 2] = ["/var/lib/rancher/k3s/agent/etc/cni/net.d", "/etc/cni/net.d"];

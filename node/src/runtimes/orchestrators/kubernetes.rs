@@ -3,7 +3,7 @@
 pub mod chain;
 mod findings;
 mod kubeconfig;
-pub(super) mod pod;
+pub mod pod;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::pod::{Pod, PodMetadata};
-use super::orchestrator_api::{self, BYTES_MAX, TIMEOUT, within};
+use super::http::{self, BYTES_MAX, TIMEOUT, within};
 use super::placements::{self, PlacementReport};
 use crate::agent::TICK;
 use crate::api::ApiState;
@@ -146,7 +146,7 @@ fn apply(
     Ok(pod.metadata.resource_version)
 }
 
-pub(super) async fn read_pod(kubeconfig: &Path, namespace: &str, name: &str) -> anyhow::Result<Pod> {
+pub async fn read_pod(kubeconfig: &Path, namespace: &str, name: &str) -> anyhow::Result<Pod> {
     kubeconfig::connect(kubeconfig)
         .await?
         .get(&format!("/api/v1/namespaces/{}/pods/{}", segment(namespace), segment(name)))
@@ -158,10 +158,8 @@ pub async fn check_access(kubeconfig: &Path, node: Option<String>) -> anyhow::Re
     let mut server = kubeconfig::connect(kubeconfig).await?;
     let review = json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview" });
     let ask = async {
-        orchestrator_api::json(
-            server.send("/apis/authentication.k8s.io/v1/selfsubjectreviews", Some(review)).await?,
-        )
-        .await
+        http::json(server.send("/apis/authentication.k8s.io/v1/selfsubjectreviews", Some(review)).await?)
+            .await
     };
     // Kubernetes has this route since 1.28.
     let review: Value = within(TIMEOUT, ask).await.unwrap_or_default();

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::runtimes::orchestrator_api::{ApiAccess, ApiConnection, TIMEOUT, read_text, within};
+use crate::runtimes::orchestrators::http::{ApiAccess, ApiConnection, TIMEOUT, read_text, within};
 
 pub(super) async fn connect(file: &Path) -> anyhow::Result<ApiConnection> {
     let access = parse(&read_text(file)?, file.parent().unwrap_or(file)).await;
