@@ -56,7 +56,8 @@ fn text(explanation: &Explanation) -> Vec<Line> {
 fn end(role: &str, end: &PathEnd) -> Vec<String> {
     let container = end.container.as_ref().map(|name| format!(", container {name}")).unwrap_or_default();
     let who = format!("{role:<6}{} on {}, member {}{container}", end.address, end.host, end.member);
-    vec![who, format!("      {}", end.name)]
+    let readiness = end.readiness.map(|readiness| format!(" ({})", readiness.explained()));
+    vec![who, format!("      {}{}", end.name, readiness.unwrap_or_default())]
 }
 
 fn line(name: &str, step: &Step, width: usize) -> Line {

@@ -14,6 +14,7 @@ use crate::api::{HostFindings, MemberRow, NameRow, Status};
 use crate::client::Client;
 use crate::error::Error;
 use crate::finding::Severity;
+use crate::host::projection::Readiness;
 use crate::host::{Event, rfc3339};
 use crate::text::{count, duration, some_names};
 
@@ -103,21 +104,12 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
         network => m.network_name.as_ref() == network.as_ref().and_then(IdOrName::name),
     });
     let head = ["MEMBER", "NAME", "ADDRESS", "STATE", "HOST", "INTERFACE", "CONTAINER"];
-    out.wide_rows(&members, &head, &["NETWORK ID", "APP ID", "LISTENS"], |m| {
-        let state = match (m.state, m.conflict) {
-            (_, true) => "conflict",
-            (MemberState::Joining | MemberState::Ready, _) if m.liveness == "dead" => "unreachable",
-            (MemberState::Joining, _) => "joining",
-            (MemberState::Ready, _) if m.draining || m.leaving => "draining",
-            (MemberState::Ready, _) if m.unhealthy => "unhealthy",
-            (MemberState::Ready, _) => "ready",
-            (MemberState::Released, _) => "released",
-        };
+    out.wide_rows(&members, &head, &["NETWORK ID", "APP ID", "LISTENS", "READINESS"], |m| {
         vec![
             m.member.to_string(),
             m.name(),
             m.address.to_string(),
-            state.to_owned(),
+            state_word(m),
             m.host.to_string(),
             m.ifname.clone().unwrap_or_else(|| "-".into()),
             m.container_name(),
@@ -126,9 +118,31 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
             m.listens
                 .as_ref()
                 .map_or("?".into(), |all| if all.is_empty() { "-".into() } else { all.join(",") }),
+            m.readiness.map_or("?".into(), Readiness::explained),
         ]
     });
     Ok(ExitCode::SUCCESS)
+}
+
+/// The column STATE of `warren ps`.
+fn state_word(member: &MemberRow) -> String {
+    let word = match member.readiness {
+        _ if member.conflict => "conflict",
+        // An isolated host still sends to the members of dead hosts, but they do not answer.
+        _ if member.liveness == "dead" => "unreachable",
+        Some(Readiness::Released) => "released",
+        Some(Readiness::HostDown) => "unreachable",
+        Some(Readiness::Joining) => "joining",
+        Some(Readiness::HostDrained | Readiness::Drained | Readiness::Stopping) => "draining",
+        Some(Readiness::Pending | Readiness::Unhealthy) => "unhealthy",
+        Some(Readiness::Starting | Readiness::Serving) => "ready",
+        // The agent is older than this command, as between an upgrade and its restart.
+        None if member.state == MemberState::Joining => "joining",
+        None if member.draining || member.leaving => "draining",
+        None if member.unhealthy => "unhealthy",
+        None => "ready",
+    };
+    word.to_owned()
 }
 
 pub fn dns_ls(client: &Client, args: &DnsLsArgs, out: &Output) -> Result<ExitCode, Error> {

@@ -16,6 +16,7 @@ use gossip::record::MemberState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::host::projection::Readiness;
 use crate::text::schema;
 
 pub use crate::paths::echoes::PingResult;
@@ -42,6 +43,9 @@ pub struct PathEnd {
     pub name: String,
     /// The container's name; null for members of other hosts.
     pub container: Option<String>,
+    /// Whether it should get connections.
+    #[serde(default)]
+    pub readiness: Option<Readiness>,
 }
 
 /// Asks a host for the state of the path from one of its members to another member.

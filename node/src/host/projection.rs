@@ -7,6 +7,7 @@ mod display_names;
 mod filtering;
 mod hidden_names;
 mod network;
+mod readiness;
 mod stable_name;
 mod zone;
 
@@ -18,6 +19,7 @@ pub use self::hidden_names::HiddenNames;
 pub use self::network::{
     Inputs, NetworkUpdate, PeerRecords, ProjectedNetwork, project_network, update_network,
 };
+pub use self::readiness::{ListedFlags, Readiness};
 pub use self::stable_name::StableName;
 pub use self::zone::{fingerprint, serial, zone_member};
 

@@ -4,43 +4,44 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::id::{HostId, MemberId};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::agent::{Handle, Registry, TICK, interval};
 use crate::finding::Finding;
+use crate::host::model::Entry;
+use crate::host::projection::Readiness;
 use crate::text::shell_word;
 
 /// Twice the longest stop timeout that common orchestrators have by default.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn start(handle: &Handle, registry: &mut Registry) {
-    let (handle, (signalled, since)) = (handle.clone(), watch::channel(BTreeMap::<MemberId, Instant>::new()));
-    registry.findings.add(move |state, _| {
-        let is_late =
-            |member: &MemberId| since.borrow().get(member).is_some_and(|at| at.elapsed() > STOP_MAX);
-        let late = state
-            .journal
-            .live()
-            .filter(|e| e.discovery.stopping && !e.discovery.drained && is_late(&e.member));
-        late.map(|entry| finding(&entry.container, &state.here.host)).collect()
-    });
+    let handle = handle.clone();
+    let findings = registry.findings.slot();
+
     registry.spawn(async move {
         let mut tick = interval(TICK);
+        let mut signalled = BTreeMap::<MemberId, Instant>::new();
         loop {
-            let (now, journal) = (tick.tick().await, handle.state.borrow().journal.clone());
-            // An orchestrator ends its placements itself, after any grace period.
-            let stopping = journal
-                .live()
-                .filter(|entry| entry.discovery.stopping && entry.placement.is_none())
-                .map(|entry| &entry.member);
-            signalled.send_modify(|all| {
-                *all = stopping
-                    .map(|member| (member.clone(), all.get(member).copied().unwrap_or(now)))
-                    .collect();
-            });
+            let now = tick.tick().await;
+            let journal = handle.state.borrow().journal.clone();
+            signalled.retain(|member, _| journal.get(member).is_some_and(is_signalled));
+
+            let mut late = Vec::new();
+            for entry in journal.live().filter(|entry| is_signalled(entry)) {
+                let since = *signalled.entry(entry.member.clone()).or_insert(now);
+                if now - since > STOP_MAX {
+                    late.push(finding(&entry.container, &handle.host));
+                }
+            }
+            findings.set(late);
         }
     });
+}
+
+fn is_signalled(entry: &Entry) -> bool {
+    // An orchestrator ends its placements itself, after any grace period.
+    entry.placement.is_none() && Readiness::of_member(entry.state, &entry.discovery) == Readiness::Stopping
 }
 
 fn finding(container: &str, here: &HostId) -> Finding {

@@ -10,6 +10,7 @@ use gossip::view::Host;
 
 use super::markup::{Tone, escape, number};
 use crate::client::http::segment;
+use crate::host::projection::Readiness;
 use crate::text::{count, rate};
 use crate::traffic::{Edge, TrafficMap, Workload};
 
@@ -156,22 +157,22 @@ pub(super) fn find_network(view: &View, wanted: Option<&str>) -> Option<NetworkI
 
 /// The region's members, each with its network.
 pub(super) fn members(view: &View) -> impl Iterator<Item = (NetworkId, SceneMember<'_>)> {
-    view.remaining_hosts().flat_map(|(id, host)| {
+    view.remaining_hosts().flat_map(move |(id, host)| {
         let live = host.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
         live.map(move |((network, _), record)| {
-            let (tone, state) = member_state(host, record);
+            let (tone, state) = member_state(view, host, record);
             (*network, SceneMember { host: id, record, tone, state })
         })
     })
 }
 
-fn member_state(host: &Host, record: &MemberRecord) -> (Tone, &'static str) {
-    match record.state {
-        _ if !host.liveness.is_up() => (Tone::Bad, "unreachable"),
-        MemberState::Joining => (Tone::Warn, "joining"),
-        _ if host.records.host.draining => (Tone::Warn, "draining"),
-        _ if record.discovery.unhealthy => (Tone::Bad, "unhealthy"),
-        _ => (Tone::Ok, "ready"),
+fn member_state(view: &View, host: &Host, record: &MemberRecord) -> (Tone, &'static str) {
+    match Readiness::of(view, host, record) {
+        Readiness::Released | Readiness::HostDown => (Tone::Bad, "unreachable"),
+        Readiness::Joining => (Tone::Warn, "joining"),
+        Readiness::HostDrained | Readiness::Drained | Readiness::Stopping => (Tone::Warn, "draining"),
+        Readiness::Pending | Readiness::Unhealthy => (Tone::Bad, "unhealthy"),
+        Readiness::Starting | Readiness::Serving => (Tone::Ok, "ready"),
     }
 }
 

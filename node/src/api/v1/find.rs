@@ -11,6 +11,7 @@ use crate::agent::AgentState;
 use crate::diagnosis::explain::PathEnd;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
+use crate::host::projection::Readiness;
 use crate::host::projection::{self, StableName};
 use crate::members::has_stable_address;
 use crate::text::{member_name, placement_names};
@@ -42,16 +43,26 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
         let named = named || short.is_some_and(|short| has_name(record, network_name, short));
         member.as_str() == text || container || is_address || named || has_name(record, network_name, text)
     };
-    let mut ends: Vec<(bool, PathEnd)> = live(&state.view)
-        .filter(|(host, network, member, record)| means(host, network, member, record))
-        .map(|(host, network, member, record)| {
+
+    let mut ends = Vec::new();
+    for (host, network, member, record) in live(&state.view) {
+        if means(host, network, member, record) {
             let asked = name.as_ref().map(|_| text.to_owned());
-            let end = end(state, zone, (host, *network, member, record), asked);
-            (record.state != MemberState::Ready || record.discovery.drained || record.discovery.stopping, end)
-        })
-        .collect();
-    ends.sort_by_key(|(unready, _)| *unready);
-    ends.into_iter().map(|(_, end)| end).collect()
+            ends.push(end(state, zone, (host, *network, member, record), asked));
+        }
+    }
+    ends.sort_by_key(|end| end.readiness.map(preference));
+    ends
+}
+
+/// Of several members with one name, a command takes the one with the lowest number.
+fn preference(readiness: Readiness) -> u8 {
+    match readiness {
+        Readiness::Serving => 0,
+        Readiness::Starting | Readiness::Pending | Readiness::Unhealthy => 1,
+        Readiness::Joining | Readiness::Drained | Readiness::Stopping | Readiness::HostDrained => 2,
+        Readiness::HostDown | Readiness::Released => 3,
+    }
 }
 
 /// `NAME` of Docker's `NAME.NETWORK`, if the network lists its own name as a domain.
@@ -233,6 +244,7 @@ fn end(
         address: record.address,
         name: asked.or_else(longest).unwrap_or_default(),
         container: state.journal.get(member).map(|entry| entry.container.clone()),
+        readiness: state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record)),
     }
 }
 

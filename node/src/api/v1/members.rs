@@ -20,6 +20,7 @@ use crate::error::Error;
 use crate::host::allocation::MemberKey;
 use crate::host::model::Entry;
 use crate::host::projection;
+use crate::host::projection::{ListedFlags, Readiness};
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
 use crate::members::{Propagation, listeners};
 use crate::region::seeds_unreachable;
@@ -67,6 +68,9 @@ pub struct MemberRow {
     pub state: MemberState,
     /// Whether its address or ordinal belongs to another member.
     pub conflict: bool,
+    /// Whether it should get connections. This sums up `state`, `liveness`, `draining` and the next three fields.
+    #[serde(default)]
+    pub readiness: Option<Readiness>,
     /// Whether the container's health check is failing.
     #[serde(default)]
     pub unhealthy: bool,
@@ -136,6 +140,7 @@ pub(crate) async fn list(
     let rows = state.view.members().map(|(host, standing, network, member, record)| {
         let key = MemberKey::new(host, *network, member);
         let own = state.journal.get(member);
+        let flags = ListedFlags::of(&record.discovery);
         MemberRow {
             member: member.clone(),
             host: host.clone(),
@@ -153,9 +158,10 @@ pub(crate) async fn list(
             state: record.state,
             conflict: record.state != MemberState::Released
                 && (ledger.has_lost_address(&key, record) || ledger.has_lost_ordinal(&key, record)),
-            unhealthy: record.discovery.unhealthy,
-            leaving: record.discovery.drained || record.discovery.stopping,
-            starting: record.discovery.starting,
+            readiness: state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record)),
+            unhealthy: flags.unhealthy,
+            leaving: flags.leaving,
+            starting: flags.starting,
             listens: listening.get(member).map(listeners::written),
             aliases: record.discovery.aliases.clone(),
             container: own.map(|e| e.container.clone()),

@@ -11,13 +11,14 @@ use std::time::Duration;
 use gossip::View;
 use gossip::id::{AppId, Name, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{MemberRecord, MemberState};
+use gossip::record::MemberRecord;
 use gossip::view::Host;
 use netplumb::tables::{Balancer, Destination};
 use resolver::StableZone;
 use tokio::time::Instant;
 
 use super::network::PeerRecords;
+use super::readiness::Readiness;
 use super::stable_name::StableName;
 use crate::host::allocation::{ChangedMembers, MemberKey};
 
@@ -62,13 +63,13 @@ struct BalancedNetwork {
 struct Backend {
     key: MemberKey,
     record: MemberRecord,
-    readiness: Readiness,
+    rank: Rank,
     is_limited: bool,
 }
 
-/// How willing a member is to take connections. Those of the best kind get them all.
+/// How fit a member is for new connections. Those of the best rank get them all.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Readiness {
+enum Rank {
     Leaving,
     Joining,
     Doubtful,
@@ -95,15 +96,20 @@ impl BalancedName {
     }
 }
 
-impl Readiness {
-    fn of(view: &View, host: &Host, record: &MemberRecord) -> Readiness {
-        let is_up = host.liveness.is_up() || (view.isolated && host.liveness == Liveness::Dead);
+impl Rank {
+    fn of(view: &View, host: &Host, record: &MemberRecord) -> Rank {
         let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead);
-        match &record.discovery {
-            of if !is_up || host.records.host.draining || of.stopping || of.drained => Readiness::Leaving,
-            _ if record.state != MemberState::Ready => Readiness::Joining,
-            of if is_suspect || of.unhealthy || of.starting => Readiness::Doubtful,
-            _ => Readiness::Ready,
+
+        match Readiness::of(view, host, record) {
+            Readiness::Released
+            | Readiness::HostDown
+            | Readiness::HostDrained
+            | Readiness::Drained
+            | Readiness::Stopping => Rank::Leaving,
+            Readiness::Joining => Rank::Joining,
+            Readiness::Pending | Readiness::Unhealthy | Readiness::Starting => Rank::Doubtful,
+            Readiness::Serving if is_suspect => Rank::Doubtful,
+            Readiness::Serving => Rank::Ready,
         }
     }
 }
@@ -145,17 +151,17 @@ impl Balancing {
         network.is_whole = is_whole;
         for address in peers.changed(&network.candidates) {
             let new = peers.at(address).map(|(key, host, record)| {
-                (key, record, (Readiness::of(peers.view, host, record), host.is_limited()))
+                (key, record, (Rank::of(peers.view, host, record), host.is_limited()))
             });
             let old = network
                 .candidates
                 .get(&address)
-                .map(|old| (&old.key, &old.record, (old.readiness, old.is_limited)));
+                .map(|old| (&old.key, &old.record, (old.rank, old.is_limited)));
             if old != new.as_ref().map(|(key, record, state)| (key, *record, *state)) {
-                let new = new.map(|(key, record, (readiness, is_limited))| Backend {
+                let new = new.map(|(key, record, (rank, is_limited))| Backend {
                     key,
                     record: record.clone(),
-                    readiness,
+                    rank,
                     is_limited,
                 });
                 added.extend(network.set(id, address, new));
@@ -280,9 +286,8 @@ impl BalancedNetwork {
         }
         let Some(candidate) = candidate else { return Vec::new() };
         let mut added = Vec::new();
-        for name in StableName::all_of(id, &candidate.record)
-            .into_iter()
-            .filter(|_| candidate.readiness > Readiness::Leaving)
+        for name in
+            StableName::all_of(id, &candidate.record).into_iter().filter(|_| candidate.rank > Rank::Leaving)
         {
             let name = self.names.entry(name).or_insert_with_key(|name| {
                 let (address, app_name) = (name.address(id), candidate.record.app_name.clone());
@@ -340,8 +345,8 @@ impl BalancedNetwork {
     ) {
         let destinations = |name: &BalancedName| {
             let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
-            let best = members.clone().map(|(_, of)| of.readiness).fold(Readiness::Doubtful, Ord::max);
-            let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.readiness == best));
+            let best = members.clone().map(|(_, of)| of.rank).fold(Rank::Doubtful, Ord::max);
+            let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.rank == best));
             // The oldest first, so that a restarted agent finds much the same order.
             chosen.sort_by_key(|(_, of)| of.record.counter);
             let chosen = chosen

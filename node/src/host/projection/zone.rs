@@ -7,16 +7,16 @@ use blake2::digest::{Digest as _, consts::U8};
 use gossip::View;
 use gossip::id::{AppId, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{MemberRecord, MemberState};
+use gossip::record::MemberRecord;
 use resolver::{TxtRecord, ZoneMember};
 
 use super::address6_of;
 use super::network::held;
+use super::readiness::Readiness;
 use crate::host::allocation::{Ledger, MemberKey};
 
-/// The member to publish in DNS for an address: it holds the address and is ready, and its host is up and not draining.
-/// While this host is isolated, members of dead hosts stay in DNS: those hosts are probably up. A member that lost its
-/// ordinal has no numbered name.
+/// The member to publish in DNS for an address, if it has a holder that belongs there. A member that lost its ordinal has no
+/// numbered name.
 pub fn zone_member(
     view: &View,
     ledger: &Ledger,
@@ -24,11 +24,15 @@ pub fn zone_member(
     address: Ipv4Addr,
 ) -> Option<ZoneMember> {
     let (key, host, record) = held(view, ledger, network, ledger.claims(network).address_holder(address)?)?;
-    let liveness = host.liveness;
-    let is_up = liveness.is_up() || (view.isolated && liveness == Liveness::Dead);
-    if record.state != MemberState::Ready || !is_up || host.records.host.draining {
-        return None;
-    }
+    let is_last_resort = match Readiness::of(view, host, record) {
+        Readiness::Released | Readiness::HostDown | Readiness::HostDrained | Readiness::Joining => {
+            return None;
+        }
+        Readiness::Drained | Readiness::Stopping | Readiness::Pending | Readiness::Unhealthy => true,
+        // The replicas of a database find each other by name before any of them is ready.
+        Readiness::Starting | Readiness::Serving => false,
+    };
+
     let ports = record.ports().map(|port| resolver::PublishedPort {
         service: port.service(),
         protocol: port.protocol.as_str(),
@@ -46,14 +50,14 @@ pub fn zone_member(
         aliases: aliases.map(|(name, app)| (name.to_string(), app.to_string())).collect(),
         dotted_names: dotted_names.map(ToString::to_string).collect(),
         project: record.discovery.project.as_ref().map(ToString::to_string),
-        unhealthy: record.discovery.unhealthy || record.discovery.drained,
+        unhealthy: is_last_resort,
         process_type: record.process_type.to_string(),
         ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
         address: record.address,
         address6: address6_of(network, record).filter(|_| ledger.networks.publishes_ipv6(network)),
         ports: ports.collect(),
         txt: txt_record(&key, record),
-        suspect: matches!(liveness, Liveness::Suspect | Liveness::Dead),
+        suspect: matches!(host.liveness, Liveness::Suspect | Liveness::Dead),
     })
 }
 

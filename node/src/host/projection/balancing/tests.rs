@@ -1,3 +1,5 @@
+use gossip::record::MemberState;
+
 use super::*;
 use crate::host::allocation::Ledger;
 use crate::host::model::Entry;
