@@ -26,6 +26,7 @@ const RESTART_POLL: Duration = Duration::from_millis(100);
 const REPEATS_MAX: usize = 3;
 
 /// The API of the agent at one socket.
+#[derive(Clone)]
 pub struct Client {
     socket: PathBuf,
     timeout: Duration,

@@ -38,7 +38,7 @@ use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 pub use confirm::Propagation;
-pub use drain::{DRAIN_TIMEOUT, DrainOutcome};
+pub use drain::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
 pub(crate) use findings::ignored_option;
 pub use keys::KeyRotation;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
@@ -114,15 +114,13 @@ impl<K: Kernel> Members<K> {
     }
 
     /// Stops new connections to containers, each given by its members. Returns when they can stop unnoticed, or after
-    /// `timeout`. `ttl_s` is that of DNS answers.
+    /// the timeout.
     pub async fn drain(
         &self,
         containers: &[Vec<Entry>],
-        ttl_s: u32,
-        timeout: Duration,
+        options: DrainOptions,
     ) -> Result<Vec<DrainOutcome>, Error> {
-        drain::drain(&self.handle, &*self.kernel, containers, ttl_s, timeout, self.undone_drains.subscribe())
-            .await
+        drain::drain(&self.handle, &*self.kernel, containers, options, self.undone_drains.subscribe()).await
     }
 
     /// Undoes [`drain`](Self::drain), also one that still waits for a successor.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use super::confirmed;
 use super::docker::DockerHost;
@@ -12,14 +13,17 @@ use crate::client::http::segment;
 use crate::error::{Error, ErrorKind};
 use crate::text::count as count_of;
 
+/// Enough for the longest timeout, the confirmations and the last answers.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "warren drain [OPTIONS] [CONTAINER]...\n       warren drain [OPTIONS] --host",
     long_about = "Stop new connections to containers before you stop them, or to this whole host before maintenance.\n\n\
                   With CONTAINER: waits until a successor that is starting can serve. Then stops connections through \
                   stable addresses on every host, removes the container from names that have others, and waits until it \
-                  has begun to answer its requests. After --timeout, it drains anyway and warns. Exits with 7 if a live host has not \
-                  confirmed. With several containers, the JSON is a list.\n\nWith --host, or without a container: this \
+                  has begun to answer its requests. After --timeout, it drains anyway and warns, unless you give \
+                  --require-successor. Exits with 7 if a live host has not confirmed. With several containers, the JSON is a list.\n\nWith --host, or without a container: this \
                   host accepts no containers, and its members leave DNS. It stays drained until \
                   `warren drain --host --off`, even after a restart.\n\nContainers keep their addresses and connections \
                   until they stop."
@@ -37,6 +41,9 @@ pub struct DrainArgs {
     /// How long to wait before the containers are drained anyway, from 0 to 45 [default: 30]
     #[arg(long, value_name = "SECONDS", requires = "containers", conflicts_with_all = ["off", "host"])]
     timeout: Option<u64>,
+    /// Drain nothing, and exit with 7, unless a successor is ready within the timeout
+    #[arg(long, requires = "containers", conflicts_with_all = ["off", "host"])]
+    require_successor: bool,
     #[command(flatten)]
     docker_host: DockerHost,
 }
@@ -48,23 +55,36 @@ fn names(text: &str) -> Result<String, &'static str> {
     }
 }
 
+fn request(
+    client: &Client,
+    args: &DrainArgs,
+    containers: Vec<String>,
+) -> Result<Vec<DrainedContainer>, Error> {
+    let client = client.clone().within(REQUEST_TIMEOUT);
+    let draining = !args.off;
+    let timeout_s = args.timeout;
+    let require_successor = args.require_successor;
+
+    if let [container] = &containers[..] {
+        let path = format!("/v1/drain/{}", segment(container));
+        return Ok(vec![client.post(&path, &DrainRequest { draining, timeout_s, require_successor })?]);
+    }
+    client.post("/v1/drains", &DrainsRequest { containers, draining, timeout_s, require_successor })
+}
+
 fn drain_containers(client: &Client, args: &DrainArgs, out: &Output) -> Result<ExitCode, Error> {
     let asked =
         Vec::from_iter(args.containers.iter().flat_map(|text| text.split_whitespace()).map(str::to_owned));
     let draining = !args.off;
-    let drain = |containers: Vec<String>| match &containers[..] {
-        [one] => client
-            .post(&format!("/v1/drain/{}", segment(one)), &DrainRequest { draining, timeout_s: args.timeout })
-            .map(|one| vec![one]),
-        _ => client.post("/v1/drains", &DrainsRequest { containers, draining, timeout_s: args.timeout }),
-    };
     // The agent knows Docker's containers only by name.
     let by_name = |text: &String| {
         let is_id = text.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_id.then(|| args.docker_host.netns(text).ok()).flatten().map_or(text.clone(), |found| found.name)
     };
-    let all: Vec<DrainedContainer> = match drain(asked.clone()) {
-        Err(error) if error.kind == ErrorKind::NotFound => drain(asked.iter().map(by_name).collect())?,
+    let all: Vec<DrainedContainer> = match request(client, args, asked.clone()) {
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            request(client, args, asked.iter().map(by_name).collect())?
+        }
         all => all?,
     };
     BTreeSet::from_iter(all.iter().flat_map(|of| &of.notes)).into_iter().for_each(|text| note(text));
@@ -88,8 +108,10 @@ pub fn run(client: &Client, args: &DrainArgs, out: &Output) -> Result<ExitCode, 
     if !args.containers.is_empty() {
         return drain_containers(client, args, out);
     }
-    let drained: DrainResponse =
-        client.post("/v1/drain", &DrainRequest { draining: !args.off, timeout_s: None })?;
+    let drained: DrainResponse = client.post(
+        "/v1/drain",
+        &DrainRequest { draining: !args.off, timeout_s: None, require_successor: false },
+    )?;
     out.one(&drained, if drained.draining { "draining" } else { "not draining" }, || vec![text(&drained)]);
     Ok(ExitCode::SUCCESS)
 }

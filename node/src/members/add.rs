@@ -114,7 +114,9 @@ pub(super) fn add_member(
 
 fn discovery(options: &AttachOptions) -> Discovery {
     let [plain, stable] = [Balance::Off, Balance::Always].map(|value| options.balance == Some(value));
-    let (starting, unhealthy) = (options.is_starting, options.placement.is_some());
+    // A placement is pending until its orchestrator reports on it.
+    let unhealthy = options.placement.is_some();
+    let starting = options.is_starting || unhealthy;
     Discovery { aliases: options.aliases.clone(), plain, stable, starting, unhealthy, ..Discovery::default() }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) ->
     }
     findings.extend(too_many_stopped_services(state));
     findings.extend(missing_stable_addresses(state, ledger));
-    findings.extend(only_drained(state, ledger));
+    findings.extend(unserved_apps(state, ledger));
     findings
 }
 
@@ -195,17 +195,26 @@ fn too_many_stopped_services(state: &AgentState) -> Option<Finding> {
     Some(finding.repaired_by(&state.here.host, command).only_if(condition))
 }
 
-fn only_drained(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
-    let of_network = |id: NetworkId| {
-        let (network, apps) = (ledger.networks.written(id), replicas::drained_apps(&state.view, id));
-        let what = format!("all containers of {} in {network} are drained", apps.join(", "));
-        let fix = "start another container, or undo the drain on its host with `warren drain --off CONTAINER` or `--off --host`";
-        (!apps.is_empty()).then(|| Finding::warning("app-drained", &network, what, fix))
-    };
-    BTreeSet::from_iter(state.journal.live().map(|entry| entry.network))
-        .into_iter()
-        .filter_map(of_network)
-        .collect()
+fn unserved_apps(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for id in BTreeSet::from_iter(state.journal.live().map(|entry| entry.network)) {
+        let network = ledger.networks.written(id);
+        let apps = replicas::unserved_apps(&state.view, id);
+
+        if !apps.drained.is_empty() {
+            let what = format!("all containers of {} in {network} are drained", apps.drained.join(", "));
+            let fix = "start another container, or undo the drain on its host with `warren drain --off CONTAINER` or `--off --host`";
+            findings.push(Finding::warning("app-drained", &network, what, fix));
+        }
+        if !apps.unready.is_empty() {
+            let names = apps.unready.join(", ");
+            let what =
+                format!("no container of {names} in {network} is ready, so unready ones get the connections");
+            let fix = "find them with `warren ps -a -o wide`, and see why their checks do not pass";
+            findings.push(Finding::warning("app-unready", &network, what, fix));
+        }
+    }
+    findings
 }
 
 /// The hosts of a network whose agents ignore `warren.balance=always`.
@@ -225,7 +234,7 @@ fn missing_stable_addresses(state: &AgentState, ledger: &Ledger) -> Vec<Finding>
     }
     for id in BTreeSet::from_iter(state.journal.live().map(|entry| entry.network)) {
         let (network, is_whole) = (ledger.networks.written(id), ledger.networks.balances(id));
-        if !is_whole && !replicas::of_network(&state.view, id).any(|of| of.record.discovery.stable) {
+        if !is_whole && !replicas::of_network(&state.view, id).iter().any(|of| of.record.discovery.stable) {
             continue;
         }
         let missing = |what, fix| Finding::warning("stable-addresses-missing", &network, what, fix);

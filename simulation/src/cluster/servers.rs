@@ -9,6 +9,7 @@ use netplumb::sockets::Listener;
 use netplumb::state::NetnsRef;
 use netplumb::tables::IpProtocol;
 use node::members::attach::{AttachRequest, Balance};
+use node::members::{DRAIN_TIMEOUT, DrainOptions};
 
 use super::{Cluster, running_agent};
 
@@ -65,7 +66,8 @@ pub fn toggle_drain(cluster: &mut Cluster, host: usize, member: &MemberId) -> an
             if is_drained {
                 members.undrain(&containers).await
             } else {
-                members.drain(&containers, 1, node::members::DRAIN_TIMEOUT).await
+                let options = DrainOptions { timeout: DRAIN_TIMEOUT, requires_successor: false, ttl_s: 1 };
+                members.drain(&containers, options).await
             },
         ));
     };

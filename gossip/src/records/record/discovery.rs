@@ -24,7 +24,7 @@ pub struct Discovery {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,
     /// Whether it does not listen yet, or its health check has not passed yet. Published only in networks with stable
-    /// addresses.
+    /// addresses. Together with `unhealthy`, in any network: a pod or an allocation that has never been ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
     /// Whether its runtime has told it to stop. Published only in networks with stable addresses.
@@ -55,7 +55,7 @@ impl Discovery {
         // Only the strongest of these has an effect.
         self.stable &= !self.plain;
         self.stopping &= !self.drained;
-        self.starting &= !(self.drained || self.stopping || self.unhealthy);
+        self.starting &= !(self.drained || self.stopping);
         let quoted = |text: &str| text.len() + r#""","#.len();
         let mut bytes = r#""project":"aliases":[],"#.len();
         bytes += ports.iter().map(|port| quoted(&port.to_string())).sum::<usize>();

@@ -13,9 +13,9 @@ use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::error::Error;
 use crate::host::model::Entry;
-use crate::members::{DRAIN_TIMEOUT, DrainOutcome};
+use crate::members::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
 
-/// With the time for confirmations, a drain stays within the minute for which the `warren` command waits.
+/// With the time for confirmations and last answers, a drain stays within the time for which `warren drain` waits.
 const TIMEOUT_MAX: Duration = Duration::from_secs(45);
 
 /// Whether to drain. Without a body, the answer is yes.
@@ -28,6 +28,9 @@ pub struct DrainRequest {
     /// Default: 30. The drain of a host never waits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u64>,
+    /// Whether to fail with status 503, and drain nothing, if a container has no ready successor at the timeout.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_successor: bool,
 }
 
 /// The state of a host after a drain request.
@@ -45,6 +48,11 @@ pub(crate) async fn drain(
     State(api): State<ApiState>,
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainResponse>, Error> {
+    if body.as_ref().is_some_and(|Body(request)| request.require_successor) {
+        let message = "require_successor applies to containers, not to a whole host";
+        return Err(Error::invalid(message).hint("drain the host's containers first, with POST /v1/drains"));
+    }
+
     let draining = body.is_none_or(|Body(request)| request.draining);
     api.agent.region.set_draining(draining).await?;
     let members = api.state.borrow().journal.live().count();
@@ -83,6 +91,9 @@ pub struct DrainsRequest {
     /// Default: 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u64>,
+    /// Whether to fail with status 503, and drain nothing, if a container has no ready successor at the timeout.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_successor: bool,
 }
 
 pub(crate) async fn drain_container(
@@ -90,16 +101,18 @@ pub(crate) async fn drain_container(
     Path(ContainerPath { id }): Path<ContainerPath>,
     body: Option<Body<DrainRequest>>,
 ) -> Result<Json<DrainedContainer>, Error> {
-    let DrainRequest { draining, timeout_s } =
-        body.map_or(DrainRequest { draining: true, timeout_s: None }, |Body(request)| request);
-    let request = DrainsRequest { containers: vec![id], draining, timeout_s };
+    let DrainRequest { draining, timeout_s, require_successor } = match body {
+        Some(Body(request)) => request,
+        None => DrainRequest { draining: true, timeout_s: None, require_successor: false },
+    };
+    let request = DrainsRequest { containers: vec![id], draining, timeout_s, require_successor };
     let Json(mut drained) = drain_containers(State(api), Body(request)).await?;
     drained.pop().map(Json).ok_or_else(|| Error::failed("the drain has no result"))
 }
 
 pub(crate) async fn drain_containers(
     State(api): State<ApiState>,
-    Body(DrainsRequest { containers: ids, draining, timeout_s }): Body<DrainsRequest>,
+    Body(DrainsRequest { containers: ids, draining, timeout_s, require_successor }): Body<DrainsRequest>,
 ) -> Result<Json<Vec<DrainedContainer>>, Error> {
     let timeout = timeout_s.map_or(DRAIN_TIMEOUT, Duration::from_secs);
     if timeout > TIMEOUT_MAX {
@@ -115,8 +128,10 @@ pub(crate) async fn drain_containers(
         containers.extend((!containers.contains(&entries)).then_some(entries));
     }
 
+    let options =
+        DrainOptions { timeout, requires_successor: require_successor, ttl_s: api.config.dns.ttl_s };
     // The server drops this future if the caller leaves, but not the task.
-    match tokio::spawn(set_draining(api, containers, draining, timeout)).await {
+    match tokio::spawn(set_draining(api, containers, draining, options)).await {
         Ok(drained) => drained.map(Json),
         Err(error) if error.is_cancelled() => Err(Error::stopping()),
         Err(error) => Err(Error::failed(format!("the drain task failed: {error}"))),
@@ -127,10 +142,10 @@ async fn set_draining(
     api: ApiState,
     containers: Vec<Vec<Entry>>,
     draining: bool,
-    timeout: Duration,
+    options: DrainOptions,
 ) -> Result<Vec<DrainedContainer>, Error> {
     let outcomes = match draining {
-        true => api.agent.members.drain(&containers, api.config.dns.ttl_s, timeout).await?,
+        true => api.agent.members.drain(&containers, options).await?,
         false => api.agent.members.undrain(&containers).await?,
     };
     let drained = containers.iter().zip(outcomes).map(|(entries, DrainOutcome { confirmations, notes })| {

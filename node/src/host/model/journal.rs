@@ -325,7 +325,8 @@ impl Journal {
     pub fn member_records(&self) -> BTreeMap<(NetworkId, MemberId), MemberRecord> {
         let record = |e: &Entry| {
             let mut record = e.record();
-            if self.silent.contains(&e.member) {
+            // With both flags, an unhealthy member would count as pending.
+            if self.silent.contains(&e.member) && !record.discovery.unhealthy {
                 record.discovery = Discovery { starting: true, ..record.discovery }.fit(&e.ports);
             }
             MemberRecord { key: self.former_keys.get(&e.member).copied().unwrap_or(record.key), ..record }

@@ -127,10 +127,13 @@ pub(super) async fn follow(
 }
 
 async fn apply(handle: &Handle, entry: &Entry, state: PlacementState) {
-    let (member, flags) =
-        (entry.member.clone(), (state != PlacementState::Ready, state == PlacementState::Stopping));
+    let member = entry.member.clone();
+    let flags = (state != PlacementState::Ready, state == PlacementState::Stopping);
     if (entry.discovery.unhealthy, entry.discovery.stopping) != flags {
-        let set = move |e: &mut Entry| (e.discovery.unhealthy, e.discovery.stopping) = flags;
+        let set = move |e: &mut Entry| {
+            (e.discovery.unhealthy, e.discovery.stopping) = flags;
+            e.discovery.starting = false;
+        };
         // Fails only while the agent stops.
         let _ = handle.change(move |local| _ = local.journal_mut().change(&member, set)).await;
     }

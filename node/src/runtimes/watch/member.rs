@@ -28,6 +28,8 @@ pub(super) fn current_spec(
     // Docker reports a health check only once the container runs.
     discovery.starting =
         if container.state.pid == 0 { entry.discovery.starting } else { container.is_starting() };
+    // With both flags, it would count as pending.
+    discovery.starting &= !discovery.unhealthy;
     discovery.stopping = entry.discovery.stopping;
     let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
