@@ -2,6 +2,7 @@
 
 mod fd_store;
 mod name_servers;
+mod namespaces;
 mod redirect;
 mod resolv_conf;
 mod stable;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 
 pub use self::fd_store::FdStore;
 use self::name_servers::ServerOrder;
+pub use self::namespaces::NamespaceNames;
 use self::redirect::Redirect;
 use self::resolv_conf::ResolvConfs;
 pub use self::resolv_conf::{fallbacks, remove_name_server};
@@ -86,6 +88,7 @@ pub struct DnsService {
     context: ListenerContext,
     zones: Zones,
     hidden: HiddenNames,
+    namespaces: NamespaceNames,
     reachable: ReachableNames,
 
     /// The containers being served, by namespace cookie.
@@ -115,7 +118,8 @@ struct Visible {
     /// Whether other names are forwarded. Each network of the container has to allow it.
     forward: bool,
     project: Option<Name>,
-    /// Short names that do not resolve to other projects' members.
+    namespace: Option<String>,
+    /// Short names that do not resolve to the members of other projects or namespaces.
     hidden: BTreeSet<Name>,
     stable: StableScope,
 }
@@ -126,6 +130,7 @@ impl Visible {
             networks: BTreeSet::new(),
             forward: true,
             project: None,
+            namespace: None,
             hidden: BTreeSet::new(),
             stable: StableScope::default(),
         };
@@ -136,8 +141,10 @@ impl Visible {
     fn add(&mut self, entry: &Entry, dns: &DnsService) {
         self.networks.insert(entry.network);
         self.project = self.project.take().or_else(|| entry.discovery.project.clone());
+        self.namespace = self.namespace.take().or_else(|| entry.namespace().map(str::to_owned));
         self.forward &= entry.claim.forwards();
         self.hidden.extend(dns.hidden.for_member(entry));
+        self.hidden.extend(dns.namespaces.for_member(entry));
         self.stable.add(entry, &dns.reachable);
     }
 }
@@ -160,6 +167,7 @@ impl DnsService {
             context: ListenerContext { forwarder, counters: Arc::default(), limits: Limits::default() },
             zones: Zones::new(dns),
             hidden: HiddenNames::default(),
+            namespaces: NamespaceNames::default(),
             reachable: ReachableNames::default(),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
@@ -173,6 +181,11 @@ impl DnsService {
     /// The zones by network.
     pub fn zones(&self) -> Arc<BTreeMap<NetworkId, Arc<Zone>>> {
         self.zones.current()
+    }
+
+    /// The names in the namespaces of this host's pods and allocations.
+    pub fn namespaces(&self) -> NamespaceNames {
+        self.namespaces.clone()
     }
 
     /// The counters of all listeners.
@@ -284,6 +297,9 @@ impl DnsService {
         // An incomplete view that includes other hosts was loaded from disk. Using it is better than not answering.
         let has_view = view.complete || view.hosts.len() > 1;
         let changed = self.zones.update(view, ledger, journal, changes);
+        if changed.is_some() {
+            self.namespaces.update(view, journal);
+        }
         let hidden = std::mem::replace(&mut self.hidden, HiddenNames::of(view, journal));
         let reachable = std::mem::replace(&mut self.reachable, stable);
         if let Some(until) = self.waiting_until {
@@ -375,6 +391,7 @@ impl DnsService {
             .stable
             .apply(scope(&self.dns, zones, self.is_synced, visible.forward))
             .in_project(visible.project.as_ref().map(Name::as_str))
+            .in_namespace(visible.namespace.as_deref())
             .hiding(visible.hidden.iter().map(Name::as_str))
     }
 }

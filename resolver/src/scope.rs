@@ -1,7 +1,8 @@
 //! The names that one container can resolve.
 
 use crate::message::HEADER_BYTES;
-use crate::message::name::{QuestionName, Suffix};
+use crate::message::name::{QuestionName, Suffix, push_label};
+use crate::namespace::in_namespace;
 use crate::stable::{StableZone, after_any};
 use crate::zone::reverse::ReverseLookup;
 use crate::zone::{NameRecords, Zone, ZoneError, dotted_key, parse_suffix, project_prefix};
@@ -32,6 +33,8 @@ pub struct Scope {
     zones: ScopeZones,
     forward: bool,
     project_prefix: Option<Vec<u8>>,
+    /// The namespace of a pod or an allocation, if its apps have it in their names.
+    namespace: Option<String>,
     hidden: BTreeSet<Vec<u8>>,
     /// By network id.
     stable: BTreeMap<String, Arc<StableZone>>,
@@ -59,6 +62,7 @@ impl Scope {
             zones,
             forward,
             project_prefix: None,
+            namespace: None,
             hidden: BTreeSet::new(),
             stable: BTreeMap::new(),
             own: BTreeSet::new(),
@@ -81,7 +85,13 @@ impl Scope {
         Scope { project_prefix: project.map(project_prefix), ..self }
     }
 
-    /// Sets the short names that must not resolve to members outside the container's project.
+    /// Sets the container's namespace. In `staging`, the short name `db` means the app `db--staging` if that exists.
+    #[must_use]
+    pub fn in_namespace(self, namespace: Option<&str>) -> Scope {
+        Scope { namespace: namespace.map(str::to_owned), ..self }
+    }
+
+    /// Sets the short names that must not resolve to members outside the container's project or namespace.
     #[must_use]
     pub fn hiding<'n>(self, names: impl IntoIterator<Item = &'n str>) -> Scope {
         Scope { hidden: names.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
@@ -173,28 +183,53 @@ impl Scope {
         self.label_lookup(&name.wire()[..name.start_of_last(1)?], |zone| zone.has_domain(domain))
     }
 
-    /// Looks up a short name in some of the zones, in the container's own project first.
+    /// Looks up a short name in some of the zones, in the container's own namespace or project first.
     fn label_lookup(&self, label: &[u8], is_searched: impl Fn(&Zone) -> bool) -> Option<Lookup<'_>> {
-        let below = |prefix: &[u8]| {
-            self.first(|zone| {
-                if !is_searched(zone) {
-                    return None;
-                }
-                self.stable_short(zone, prefix, label)
-                    .or_else(|| addresses(zone, zone.records_below_app(prefix, label)))
-            })
-        };
         let (index, zone) = self.zones().iter().enumerate().find(|(_, zone)| is_searched(zone))?;
-        self.project_prefix.as_deref().and_then(below).or_else(|| {
-            if self.hidden.contains(&label[1..]) {
-                // Answer here, because Docker's resolver would return the other project's container.
-                return Some(Lookup::inside(
-                    Authority::outside_suffix(0, zone),
-                    Some(index),
-                    Content::Missing,
-                ));
+        let missing = Lookup::inside(Authority::outside_suffix(0, zone), Some(index), Content::Missing);
+
+        if let Some(own_label) = self.label_in_namespace(label) {
+            if let Some(found) = self.app_lookup(&[], &own_label, &is_searched) {
+                return Some(found);
             }
-            below(&[])
+            if self.hidden.contains(&own_label[1..]) {
+                return Some(missing);
+            }
+        }
+        if let Some(prefix) = &self.project_prefix
+            && let Some(found) = self.app_lookup(prefix, label, &is_searched)
+        {
+            return Some(found);
+        }
+        // Answer here, because Docker's resolver would return the other project's container.
+        if self.hidden.contains(&label[1..]) {
+            return Some(missing);
+        }
+        self.app_lookup(&[], label, &is_searched)
+    }
+
+    /// The label of an app in the container's namespace. Both labels are in wire format.
+    fn label_in_namespace(&self, label: &[u8]) -> Option<Vec<u8>> {
+        let namespace = self.namespace.as_ref()?;
+        let name = in_namespace(str::from_utf8(&label[1..]).ok()?, namespace)?;
+        let mut wire = Vec::new();
+        push_label(&mut wire, &name)?;
+        Some(wire)
+    }
+
+    /// Looks up an app's name or an alias among the members with this project prefix.
+    fn app_lookup(
+        &self,
+        prefix: &[u8],
+        label: &[u8],
+        is_searched: impl Fn(&Zone) -> bool,
+    ) -> Option<Lookup<'_>> {
+        self.first(|zone| {
+            if !is_searched(zone) {
+                return None;
+            }
+            self.stable_short(zone, prefix, label)
+                .or_else(|| addresses(zone, zone.records_below_app(prefix, label)))
         })
     }
 

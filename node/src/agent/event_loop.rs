@@ -181,6 +181,7 @@ impl EventLoop {
         }
         self.state.send_replace(AgentState {
             zones: self.dns.zones(),
+            namespaces: self.dns.namespaces(),
             generation: gossip.as_ref().map_or(0, Gossip::generation),
             unpublished: self.publisher.unpublished.clone(),
             ..AgentState::of(local)

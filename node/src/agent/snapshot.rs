@@ -10,6 +10,7 @@ use netplumb::state::Desired;
 use resolver::Zone;
 use tokio::time::Instant;
 
+use crate::dns::NamespaceNames;
 use crate::dns::ReachableNames;
 use crate::host::allocation::Ledger;
 use crate::host::model::Journal;
@@ -28,6 +29,8 @@ pub struct AgentState {
     pub journal: Arc<Journal>,
     /// DNS zones of the networks with members here.
     pub zones: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
+    /// The names in the namespaces of this host's pods and allocations.
+    pub(crate) namespaces: NamespaceNames,
     /// This host's generation; 0 until it has joined.
     pub generation: u64,
     /// Why this host has not joined the region; none if it has.
@@ -70,6 +73,7 @@ impl AgentState {
             gossiped: local.gossiped.clone(),
             journal: local.journal.clone(),
             zones: Arc::default(),
+            namespaces: NamespaceNames::default(),
             generation: 0,
             not_joined: local.absence(),
             is_revoked: matches!(local.standing, Standing::Revoked { .. }),

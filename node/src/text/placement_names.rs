@@ -2,9 +2,7 @@
 
 use blake2::{Blake2s256, Digest as _};
 use gossip::id::Name;
-
-/// Separates a name from its namespace.
-pub const IN_NAMESPACE: &str = "--";
+pub use resolver::IN_NAMESPACE;
 
 /// The alias for `namespace/pod`, for an allocation's id in its long or short form, or for Docker's name of one of its tasks.
 pub fn alias(text: &str) -> Option<Name> {

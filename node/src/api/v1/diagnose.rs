@@ -69,6 +69,7 @@ pub(crate) async fn explain(
         }
         _ => (&*query.to, None),
     };
+    let name = &find::meant_name(&state, &api.config.dns.zone, &query.from, name);
     let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name)?;
     crate::host::limit::check(&state.here, &state.view, from.network)?;
     let stable = find::stable_address(&state, name, &from, &to);
@@ -299,7 +300,7 @@ pub(crate) async fn ping(
 fn endpoints(api: &ApiState, query: &PingQuery) -> Result<(PathEnd, PathEnd), Error> {
     let (state, zone) = (api.state.borrow().clone(), &api.config.dns.zone);
     if let Some(from) = &query.from {
-        return find::pair(&state, zone, from, &query.to);
+        return find::pair(&state, zone, from, &find::meant_name(&state, zone, from, &query.to));
     }
     let local_member = |to: &PathEnd| {
         let mut local = state.journal.live().filter(|entry| entry.network == to.network);

@@ -6,6 +6,7 @@ use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
 use netplumb::tables::STABLE_RANGE;
+use resolver::IN_NAMESPACE;
 
 use crate::agent::AgentState;
 use crate::diagnosis::explain::PathEnd;
@@ -131,6 +132,25 @@ fn has_name(record: &MemberRecord, network: Option<&Name>, text: &str) -> bool {
     }
     record.process_type.as_str() == process.unwrap_or("web")
         && ordinal.is_none_or(|text| text.parse().is_ok_and(|ordinal| record.ordinal == Some(ordinal)))
+}
+
+/// The name that `to` means for `from`. A pod or an allocation finds the app of its own namespace first.
+pub fn meant_name(state: &AgentState, zone: &str, from: &str, to: &str) -> String {
+    for asker in find(state, zone, from) {
+        let app = record(&state.view, &asker).and_then(|record| record.app_name.as_ref());
+        let Some((_, namespace)) = app.and_then(|app| app.as_str().split_once(IN_NAMESPACE)) else {
+            continue;
+        };
+        let Some(own) = resolver::in_namespace(to, namespace) else { continue };
+
+        // Only the asker's host knows the apps that have no member at the moment.
+        let known = state.journal.get(&asker.member).map(|entry| state.namespaces.for_member(entry));
+        let is_known = known.is_some_and(|names| names.iter().any(|name| name.as_str() == own));
+        if is_known || find(state, zone, &own).iter().any(|end| end.network == asker.network) {
+            return own;
+        }
+    }
+    to.to_owned()
 }
 
 /// Resolves `from` and `to` to two different members of the same network.

@@ -75,9 +75,14 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
         asker.and_then(|_| state.journal.live().filter(is_asker).find_map(|e| e.discovery.project.as_ref()));
     let scope = crate::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
     let hidden = crate::host::projection::HiddenNames::of(&state.view, &state.journal);
-    let members = state.journal.live().filter(|e| asker.is_some() && is_asker(e));
-    let hidden: Vec<_> = members.flat_map(|entry| hidden.for_member(entry)).collect();
-    let scope = scope.hiding(hidden.iter().map(|name| name.as_str()));
+    let mut hidden_names = Vec::new();
+    let mut namespace = None;
+    for entry in state.journal.live().filter(|e| asker.is_some() && is_asker(e)) {
+        hidden_names.extend(hidden.for_member(entry));
+        hidden_names.extend(state.namespaces.for_member(entry));
+        namespace = namespace.or(entry.namespace());
+    }
+    let scope = scope.in_namespace(namespace).hiding(hidden_names.iter().map(|name| name.as_str()));
     let mut stable = StableScope::default();
     state.journal.live().filter(is_asker).for_each(|entry| stable.add(entry, &state.stable));
     let scope = if asker.is_some() { stable } else { stable.anonymous() }.apply(scope);

@@ -162,6 +162,13 @@ impl Entry {
                 .is_some_and(|alias| self.discovery.aliases.contains(&alias))
     }
 
+    /// The namespace of a pod or an allocation, as it ends the name of its app. None if its app has a plain name.
+    pub fn namespace(&self) -> Option<&str> {
+        self.placement.as_ref()?;
+        let (_, namespace) = self.app_name.as_ref()?.as_str().split_once(resolver::IN_NAMESPACE)?;
+        Some(namespace)
+    }
+
     /// The name under which this host remembers the address. None while the container is not known.
     pub fn stable_name(&self) -> Option<&str> {
         self.stable_name

@@ -53,8 +53,9 @@ pub(super) fn in_namespace(app: &IdOrName<AppId>, namespace: Option<&str>) -> Re
             .flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain(c.to_lowercase())),
     );
     suffix.extend(suffix.ends_with('-').then_some("_0"));
-    let whole = format!("{name}{IN_NAMESPACE}{suffix}");
-    whole.parse().map_err(|_| refused(format!("the app {whole} is longer than 63 characters")))
+
+    let label = resolver::in_namespace(name.as_str(), &suffix).and_then(|label| label.parse().ok());
+    label.ok_or_else(|| refused(format!("the app {name}{IN_NAMESPACE}{suffix} is longer than 63 characters")))
 }
 
 /// The process type of a task group.
