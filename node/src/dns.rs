@@ -228,8 +228,8 @@ impl DnsService {
     fn adopt_resolv_conf(&mut self, entry: &Entry, forward: bool) -> io::Result<Forwarder> {
         let Some(path) = &entry.resolv_conf else { return Ok(self.context.forwarder.clone()) };
         let netns = entry.netns.open().map_err(io::Error::other)?;
-        let servers = self.resolv_confs.add(entry.netns.cookie, path, self.server_order(forward))?;
-        Ok(self.context.forwarder.preferring(netns, servers))
+        let settings = self.resolv_confs.add(entry.netns.cookie, path, self.server_order(forward))?;
+        Ok(self.context.forwarder.preferring(netns, settings.upstreams).searching(settings.search_domains))
     }
 
     fn try_redirect(&mut self, netns: &NetnsRef, forward: bool) -> io::Result<()> {

@@ -5,6 +5,7 @@ mod unusual;
 
 use self::reply::{Reply, Section};
 use self::unusual::UnusualQuery;
+use crate::message::name::Suffix;
 use crate::message::question::Question;
 use crate::message::{HEADER_BYTES, Transport, rcode, rtype};
 use crate::scope::{Authority, Content, Lookup, Scope};
@@ -84,6 +85,28 @@ pub fn answer(
             Outcome::Reply { rcode, zone }
         }
     }
+}
+
+/// Answers a query for a private name with one of the container's search domains appended, such as
+/// `db.shop.internal.svc.cluster.local`. With `ndots:5`, each lookup begins with such queries, and would wait for the upstreams.
+/// Returns [`Outcome::Forward`] for any other query.
+pub(crate) fn answer_searched(
+    query: &[u8],
+    scope: &Scope,
+    domains: &[String],
+    transport: Transport,
+    out: &mut Vec<u8>,
+) -> Outcome {
+    let Some(question) = Question::parse(query) else { return Outcome::Forward };
+    for domain in domains {
+        let Some(labels) = Suffix::parse(domain).and_then(|domain| question.name.strip(&domain)) else {
+            continue;
+        };
+        if scope.has_private_name(labels) {
+            return finish(Reply::new(question.head, question.edns, transport, out), rcode::NXDOMAIN);
+        }
+    }
+    Outcome::Forward
 }
 
 /// Writes a SERVFAIL reply to a query that could not be forwarded, or that no upstream answered.

@@ -37,6 +37,7 @@ pub struct Forwarder {
     origin: QueryOrigin,
     /// A forwarder that is used instead of this one whenever it has upstreams.
     preferred: Option<Arc<Forwarder>>,
+    search_domains: watch::Receiver<Vec<String>>,
 }
 
 /// Where queries are sent from.
@@ -76,6 +77,7 @@ impl Forwarder {
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             origin: QueryOrigin::Host,
             preferred: None,
+            search_domains: watch::channel(Vec::new()).1,
         }
     }
 
@@ -86,6 +88,17 @@ impl Forwarder {
         let origin = QueryOrigin::Container(Arc::new(netns), None);
         let preferred = Forwarder { upstreams: servers, origin, ..self.clone() };
         Forwarder { preferred: Some(Arc::new(preferred)), ..self.clone() }
+    }
+
+    /// Sets the domains that the container appends to a private name before it tries the name itself. Such queries are
+    /// not forwarded.
+    #[must_use]
+    pub fn searching(self, search_domains: watch::Receiver<Vec<String>>) -> Forwarder {
+        Forwarder { search_domains, ..self }
+    }
+
+    pub(crate) fn search_domains(&self) -> watch::Ref<'_, Vec<String>> {
+        self.search_domains.borrow()
     }
 
     /// A forwarder that queries `server` from the address `source` in a container, and shares this forwarder's

@@ -167,6 +167,16 @@ impl Scope {
         }
     }
 
+    /// Whether these labels are an existing name below the suffix or below `<network name>.internal`.
+    pub(crate) fn has_private_name(&self, labels: &[u8]) -> bool {
+        let Some(name) = QuestionName::parse(&[labels, b"\0"].concat()) else { return false };
+        let lookup = match name.strip(&self.suffix) {
+            Some(_) => Some(self.lookup(&name)),
+            None => self.named_lookup(&name),
+        };
+        matches!(lookup, Some(Lookup::Inside { content: Content::Records(..) | Content::Stable(..), .. }))
+    }
+
     /// Looks up a single label as the name of an app with addresses. If several networks have such an app, the first
     /// network in alphabetical order wins; unnamed networks come last.
     fn short_lookup(&self, name: &QuestionName) -> Option<Lookup<'_>> {

@@ -33,6 +33,26 @@ pub(super) fn parse(text: &str) -> Vec<IpAddr> {
     servers
 }
 
+/// The search domains in `text`, if a resolver tries them before a name such as `db.shop.internal`.
+pub(super) fn early_search_domains(text: &str) -> Vec<String> {
+    let mut domains = Vec::new();
+    let mut ndots: u32 = 1;
+    for line in text.lines() {
+        let words = Vec::from_iter(line.split_ascii_whitespace());
+        match words.split_first() {
+            Some((&"search", listed)) => domains = listed.iter().map(|domain| (*domain).to_owned()).collect(),
+            Some((&"options", options)) => {
+                let mut values =
+                    options.iter().filter_map(|option| option.strip_prefix("ndots:")?.parse().ok());
+                ndots = values.next_back().unwrap_or(ndots);
+            }
+            _ => {}
+        }
+    }
+
+    if ndots > 2 { domains } else { Vec::new() }
+}
+
 /// The host's name servers that a container can list after ours.
 pub(super) fn fallbacks(host: &[IpAddr]) -> Vec<IpAddr> {
     host.iter().copied().filter(|server| !server.is_loopback()).take(FALLBACKS_MAX).collect()
@@ -77,6 +97,14 @@ mod tests {
         let (ours, text) = (IpAddr::from([127, 240, 0, 53]), "nameserver fe80::1%eth0\n");
         assert_eq!(parse("nameserver ::ffff:127.240.0.53"), [ours]);
         assert!(rewrite(text, ours, &[], ServerOrder::OursOnly).ends_with(&format!("{DISABLED}{text}")));
+    }
+
+    #[test]
+    fn search_domains_come_first_only_with_many_dots() {
+        let search = "search old.example\nsearch prod.svc.cluster.local cluster.local\n";
+        assert_eq!(early_search_domains(search), [""; 0]);
+        let of_pod = format!("{search}options edns0 ndots:5\n");
+        assert_eq!(early_search_domains(&of_pod), ["prod.svc.cluster.local", "cluster.local"]);
     }
 
     #[test]

@@ -61,8 +61,17 @@ struct ContainerFile {
     order: ServerOrder,
     /// The container's other name servers. Empty if they are the host's.
     upstreams: watch::Sender<Vec<SocketAddr>>,
+    /// The domains that the container appends to a private name before it tries the name itself.
+    search_domains: watch::Sender<Vec<String>>,
     /// Whether the last update failed. Consecutive failures are logged only once.
     is_failing: bool,
+}
+
+/// What a container's resolv.conf says, now and after later changes.
+pub(super) struct ResolverSettings {
+    /// The container's custom name servers, if any.
+    pub(super) upstreams: watch::Receiver<Vec<SocketAddr>>,
+    pub(super) search_domains: watch::Receiver<Vec<String>>,
 }
 
 impl ResolvConfs {
@@ -70,13 +79,13 @@ impl ResolvConfs {
         ResolvConfs { ours, watcher: None, files: BTreeMap::new() }
     }
 
-    /// Starts maintaining a file, which need not exist yet. Returns the container's custom name servers, if any.
+    /// Starts maintaining a file, which need not exist yet.
     pub(super) fn add(
         &mut self,
         cookie: u64,
         path: &Path,
         order: ServerOrder,
-    ) -> io::Result<watch::Receiver<Vec<SocketAddr>>> {
+    ) -> io::Result<ResolverSettings> {
         let watcher = self.watcher.take().map_or_else(FileWatcher::start, Ok)?;
         let watcher = self.watcher.insert(watcher);
         let directory = path.parent().unwrap_or(path);
@@ -86,9 +95,12 @@ impl ResolvConfs {
         self.files.retain(|_, (other, _)| *other != descriptor);
         let file = ContainerFile::new(path, self.ours, order);
         watcher.apply(descriptor, file.clone());
-        let upstreams = file.upstreams.subscribe();
+        let settings = ResolverSettings {
+            upstreams: file.upstreams.subscribe(),
+            search_domains: file.search_domains.subscribe(),
+        };
         self.files.insert(cookie, (descriptor, file));
-        Ok(upstreams)
+        Ok(settings)
     }
 
     pub(super) fn set_order(&mut self, cookie: u64, order: ServerOrder) {
@@ -192,8 +204,14 @@ fn update_files(changes: &mpsc::Receiver<FileChange>) {
 
 impl ContainerFile {
     fn new(path: &Path, ours: Ipv4Addr, order: ServerOrder) -> ContainerFile {
-        let upstreams = watch::Sender::default();
-        ContainerFile { path: path.to_owned(), ours: ours.into(), order, upstreams, is_failing: false }
+        ContainerFile {
+            path: path.to_owned(),
+            ours: ours.into(),
+            order,
+            upstreams: watch::Sender::default(),
+            search_domains: watch::Sender::default(),
+            is_failing: false,
+        }
     }
 
     fn update(&mut self) {
@@ -216,6 +234,7 @@ impl ContainerFile {
         if text.is_empty() {
             return Ok(());
         }
+        self.search_domains.send_replace(name_servers::early_search_domains(&text));
         let mut others = name_servers::parse(&text);
         others.retain(|server| *server != self.ours);
         // Leave the file alone if the container runs its own name server, which may forward queries to ours.

@@ -173,3 +173,26 @@ fn a_namespace_finds_its_own_app_first() {
     let restarting = without_own.hiding(["store--staging"]);
     assert!(ask_in(&restarting, "store", rtype::A).starts_with("3 aa"));
 }
+
+#[test]
+fn only_a_private_name_with_a_search_domain_is_not_forwarded() {
+    let scope = scope_of(&mut [network("pn-1", Some("shop"), &[named("db", "web", 1)])]);
+    let domains = ["prod.svc.cluster.local".to_owned(), "cluster.local".to_owned()];
+    let not_found = Outcome::Reply { rcode: rcode::NXDOMAIN, zone: None };
+
+    for (name, expected) in [
+        ("db.shop.internal.prod.svc.cluster.local", not_found),
+        ("1.web.db.shop.internal.cluster.local", not_found),
+        ("db.prod.svc.cluster.local", Outcome::Forward),
+        ("mail.shop.internal.cluster.local", Outcome::Forward),
+        ("db.shop.internal.example.com", Outcome::Forward),
+        ("cluster.local", Outcome::Forward),
+    ] {
+        let query = TestQuery::new(name, rtype::A).bytes();
+        assert_eq!(
+            answer_searched(&query, &scope, &domains, Transport::Udp, &mut Vec::new()),
+            expected,
+            "{name}"
+        );
+    }
+}

@@ -2,7 +2,7 @@
 
 use super::limits::{Limits, RateLimiter};
 use super::panics::contain_panic;
-use crate::answer::{DropReason, Outcome, answer, servfail};
+use crate::answer::{DropReason, Outcome, answer, answer_searched, servfail};
 use crate::counters::{Counters, ForwardOutcome, NetworkCounters};
 use crate::docker::DockerResolver;
 use crate::forwarder::Forwarder;
@@ -70,7 +70,7 @@ pub(super) enum Action {
     /// Send the reply that was written.
     Send,
     /// Forward the query and send the upstream's reply.
-    Forward(ForwardedQuery),
+    Forward(Box<ForwardedQuery>),
     /// Send nothing.
     Ignore,
 }
@@ -143,7 +143,7 @@ impl QueryHandler {
         transport: Transport,
         out: &mut Vec<u8>,
     ) -> Action {
-        let outcome = contain_panic(|| answer(query, &batch.scope, transport, &mut rand::rng(), out));
+        let outcome = contain_panic(|| self.answer(query, &batch.scope, transport, out));
         match outcome.unwrap_or(Outcome::Drop(DropReason::Panic)) {
             Outcome::Reply { rcode, zone } => {
                 let counters =
@@ -161,7 +161,7 @@ impl QueryHandler {
                         let (docker, counters) = (Arc::clone(docker), Arc::clone(counters));
                         let short_name = Some(ShortNameReply { docker, reply: out.clone(), counters });
                         let waiting = self.forwarded(query, transport, (permit, None));
-                        return Action::Forward(ForwardedQuery { short_name, ..waiting });
+                        return Action::Forward(Box::new(ForwardedQuery { short_name, ..waiting }));
                     }
                 }
                 counters.count(transport, rcode);
@@ -175,6 +175,15 @@ impl QueryHandler {
         }
     }
 
+    fn answer(&self, query: &[u8], scope: &Scope, transport: Transport, out: &mut Vec<u8>) -> Outcome {
+        match answer(query, scope, transport, &mut rand::rng(), out) {
+            Outcome::Forward => {
+                answer_searched(query, scope, &self.forwarder.search_domains(), transport, out)
+            }
+            outcome => outcome,
+        }
+    }
+
     fn forward(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
         let permits = Arc::clone(&self.in_flight).try_acquire_owned().ok().zip(self.forwarder.permit());
         let Some((of_container, of_host)) = permits else {
@@ -183,7 +192,7 @@ impl QueryHandler {
             self.default_counters.count(transport, rcode(out));
             return Action::Send;
         };
-        Action::Forward(self.forwarded(query, transport, (of_container, Some(of_host))))
+        Action::Forward(Box::new(self.forwarded(query, transport, (of_container, Some(of_host)))))
     }
 
     fn forwarded(&mut self, query: &[u8], transport: Transport, permits: Permits) -> ForwardedQuery {

@@ -63,7 +63,7 @@ fn answer_batch(
                     ready += 1;
                 }
                 Action::Ignore => {}
-                Action::Forward(query) => drop(forwarded.spawn(forward(query, Arc::clone(socket), from))),
+                Action::Forward(query) => drop(forwarded.spawn(forward(*query, Arc::clone(socket), from))),
             }
         }
         for _ in 0..buffers.send(socket.as_raw_fd(), ready) {
