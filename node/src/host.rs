@@ -22,6 +22,7 @@ use std::time::Duration;
 use gossip::View;
 use gossip::id::{HostId, NetworkId};
 use gossip::view::Host;
+use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
 pub use desired_kernel::KernelStatus;
@@ -66,6 +67,8 @@ pub(crate) struct HostState {
     pub(crate) desired: DesiredKernel,
     pub(crate) kernel: Arc<KernelStatus>,
     pub(crate) rules: RuleSync,
+    /// The ranges that this host asks new networks to avoid.
+    reserved: Vec<Ipv4Net>,
     /// Until when peers that the view lacks are removed even if the view is incomplete.
     distrust_until: Option<Instant>,
     pub(crate) events: EventLog,
@@ -136,6 +139,7 @@ impl HostState {
             desired: DesiredKernel::default(),
             kernel: Arc::default(),
             rules: RuleSync::default(),
+            reserved: Vec::new(),
             distrust_until: None,
             events,
             metrics,
@@ -177,6 +181,11 @@ impl HostState {
         self.is_outdated |= self.clock != clock;
         self.clock = clock;
         self.clock_compared_s = compared_s;
+    }
+
+    pub(crate) fn set_reserved(&mut self, reserved: Vec<Ipv4Net>) {
+        self.is_outdated |= self.reserved != reserved;
+        self.reserved = reserved;
     }
 
     pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {

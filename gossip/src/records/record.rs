@@ -149,6 +149,10 @@ pub struct HostRecord {
     /// A 48-bit hash of the rules that the host has; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<u64>,
+    /// Addresses that its containers use outside of warren, and that no route shows: those of a cluster's Services. New
+    /// networks avoid them. Missing in a full record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reserved: Vec<Ipv4Net>,
     /// The Compose services that have a container on this host, but no ready member.
     #[serde(default, skip_serializing_if = "Services::is_empty")]
     pub stopped_services: Services,
@@ -232,6 +236,7 @@ impl HostRecord {
             removed_networks: Vec::new(),
             removals: None,
             rules: None,
+            reserved: Vec::new(),
             stopped_services: Services::default(),
             unknown: BTreeMap::new(),
         }

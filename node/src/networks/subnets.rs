@@ -26,16 +26,23 @@ const POD_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16)
 /// not show it.
 const HOST_NETWORK_PREFIX: u8 = 16;
 
-/// What a new subnet must avoid for the hosts' sake: this host's routes, and the surroundings of each host's address.
-pub fn nets_of_hosts<'a>(view: &'a View, here: &'a HostFacts) -> impl Iterator<Item = IpNet> + 'a {
-    let addresses = view
-        .hosts
-        .values()
-        .filter(|host| !host.is_limited())
-        .map(|host| host.records.host.vtep)
-        .chain([here.address]);
-    let around = addresses.filter_map(|address| IpNet::new(address, HOST_NETWORK_PREFIX).ok());
-    around.chain(here.routes.iter().copied().map(IpNet::V4))
+/// What a new subnet must avoid for the hosts' sake: this host's routes, the surroundings of each host's address, and the
+/// ranges that hosts have reserved.
+pub fn nets_of_hosts(view: &View, here: &HostFacts) -> impl Iterator<Item = IpNet> + use<> {
+    let mut nets = Vec::from_iter(here.routes.iter().copied().map(IpNet::V4));
+    nets.extend(IpNet::new(here.address, HOST_NETWORK_PREFIX));
+
+    for host in view.hosts.values().filter(|host| !host.is_limited()) {
+        let record = &host.records.host;
+        nets.extend(IpNet::new(record.vtep, HOST_NETWORK_PREFIX));
+        nets.extend(record.reserved.iter().copied().map(IpNet::V4));
+    }
+    nets.into_iter()
+}
+
+/// Whether new networks may get subnets in a range.
+pub fn is_assigned_from(range: Ipv4Net) -> bool {
+    RANGES.iter().any(|own| overlap(&IpNet::V4(*own), &IpNet::V4(range)))
 }
 
 /// Describes the networks whose subnets hide one of this host's routes from their containers.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::{HostRecord, MemberRecord, VALUE_BYTES_MAX, encode};
@@ -74,6 +75,17 @@ impl HostRecord {
         let fits =
             || encode(&HostRecord { counter: 0, ..with.clone() }).len() + RESERVED_BYTES <= VALUE_BYTES_MAX;
         if is_short || fits() { with } else { self }
+    }
+
+    /// Adds these reserved ranges, if they fit into the record.
+    #[must_use]
+    pub fn with_reserved(self, reserved: &[Ipv4Net]) -> HostRecord {
+        if reserved.is_empty() {
+            return self;
+        }
+        let with = HostRecord { reserved: reserved.to_vec(), ..self.clone() };
+        let bytes = encode(&HostRecord { counter: 0, ..with.clone() }).len();
+        if bytes + RESERVED_BYTES <= VALUE_BYTES_MAX { with } else { self }
     }
 
     /// Adds as many of these stopped services as fit into the record.

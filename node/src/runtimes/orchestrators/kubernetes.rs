@@ -4,6 +4,7 @@ pub mod chain;
 mod findings;
 mod kubeconfig;
 pub mod pod;
+mod services;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -82,6 +83,7 @@ pub async fn follow(api: ApiState) {
     tokio::join!(
         watching,
         chain::keep(&api),
+        services::follow(&api),
         placements::follow(&api, |id| matches!(id, PlacementId::Pod(_)), reports)
     );
 }
