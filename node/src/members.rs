@@ -41,6 +41,7 @@ pub use confirm::Propagation;
 pub use drain::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
 pub(crate) use findings::ignored_option;
 pub use keys::KeyRotation;
+pub(crate) use reallocate::claim_ordinal;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
 pub(crate) use replicas::has_stable_address;
 

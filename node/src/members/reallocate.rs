@@ -1,4 +1,5 @@
-//! Gives new resources to members that have lost theirs in a conflict. They keep their keys and their names.
+//! Gives new resources to members that have lost theirs in a conflict, or had to start without their ordinal. They keep
+//! their keys and their names.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -8,10 +9,12 @@ use futures::stream::FuturesUnordered;
 use gossip::id::MemberId;
 
 use crate::agent::{Handle, TICK, interval};
-use crate::host::allocation::Attempt;
+use crate::error::Error;
+use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
+use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
 use crate::host::{EventKind, HostState, projection};
-use crate::networks::allocate::{AllocationDelay, Blocked, Round, allocate, run_rounds_until};
+use crate::networks::allocate::{AllocationDelay, Blocked, Round, allocate, run_rounds, run_rounds_until};
 
 /// Maximum number of members that get new resources within one tick.
 const REALLOCATIONS_PER_TICK: usize = 10;
@@ -56,6 +59,53 @@ fn reallocate(local: &mut HostState, member: &MemberId, attempt: &mut Attempt) -
     }
     let allocation = allocated?;
     replace_resources(local, entry, allocation.address, allocation.ordinal);
+    Ok(())
+}
+
+/// Gives a member the ordinal that was taken when it started.
+///
+/// # Errors
+/// Another member still has the ordinal.
+pub(crate) async fn claim_ordinal(handle: &Handle, member: MemberId, ordinal: u32) -> Result<(), Error> {
+    run_rounds(handle, move |local, attempt| ordinal_round(local, &member, ordinal, attempt)).await
+}
+
+fn ordinal_round(local: &mut HostState, member: &MemberId, ordinal: u32, attempt: &mut Attempt) -> Round<()> {
+    let Some(mut entry) = local.journal.live().find(|entry| entry.member == *member).cloned() else {
+        return Ok(());
+    };
+
+    if entry.ordinal != Some(ordinal) {
+        let requirements = Requirements {
+            network: entry.network,
+            subnet: entry.claim.subnet,
+            address: AddressRequirement::None,
+            ordinal: Some(OrdinalRequirement {
+                app: entry.app,
+                process: entry.process.clone(),
+                chosen: Some(ordinal),
+            }),
+        };
+        allocate(local, &requirements, attempt)?;
+
+        let what = format!(
+            "{} in {}: ordinal of {} changed from {} to {ordinal}",
+            entry.container,
+            entry.network(),
+            entry.process,
+            entry.ordinal.unwrap_or_default()
+        );
+        tracing::info!("{what}");
+        local.events.add(EventKind::OrdinalChanged, what);
+    }
+
+    // The last holder may be on a dead host, and has to lose if that returns.
+    let claimed = Some((entry.app, &entry.process, ordinal));
+    entry.counter =
+        entry.counter.min(local.resources.claim_counter(&local.view, entry.network, None, claimed));
+    entry.ordinal = Some(ordinal);
+    entry.ordinal_chosen = true;
+    local.change_entry(entry);
     Ok(())
 }
 
