@@ -107,6 +107,7 @@ pub(super) fn add_member(
         endpoint: None,
         resolv_conf,
         placement: options.placement,
+        is_reported: false,
     };
     local.journal_mut().insert(entry.clone());
     Ok(AddOutcome::New(Box::new(entry)))

@@ -261,6 +261,7 @@ fn rebuild_entry(
         container_id: None,
         stable_name: None,
         placement: None,
+        is_reported: false,
         warnings: Vec::new(),
     }
 }

@@ -72,6 +72,7 @@ pub(super) fn reserve_address(
         container_id: None,
         stable_name: asked.container,
         placement: None,
+        is_reported: false,
         warnings: Vec::new(),
     };
     local.journal_mut().insert(entry.clone());

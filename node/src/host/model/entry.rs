@@ -27,6 +27,9 @@ pub struct Entry {
     /// The pod or allocation whose readiness the member follows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementId>,
+    /// Whether the orchestrator has ever reported that readiness.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reported: bool,
     /// What the runtime was asked for but warren cannot do, for `warren status`.
     #[serde(default)]
     pub warnings: Vec<String>,

@@ -55,6 +55,7 @@ pub fn entry(last: u8, state: MemberState) -> Entry {
         container_id: None,
         stable_name: None,
         placement: None,
+        is_reported: false,
         warnings: Vec::new(),
     }
 }

@@ -150,7 +150,7 @@ impl Invocation {
             let options = self.options_of(Some(pod.app()))?;
             let options = MemberOptions {
                 app: IdOrName::Name(names::in_namespace(&options.app, suffix)?),
-                index: pod.index().and_then(|index| index.checked_add(1)),
+                index: pod.ordinal(),
                 ..options
             };
             let numbered = pod_name.parse().ok().filter(|_| pod.index().is_some() && suffix.is_none());

@@ -131,39 +131,68 @@ impl Pod {
         ))
     }
 
-    /// None for a bookmark.
-    pub(super) fn placement(&self, grants: &[NamespaceGrant]) -> Option<(PlacementId, Placement)> {
-        let (PodMetadata { name, namespace, .. }, phase) = (&self.metadata, self.status.phase.as_str());
-        let state = if self.metadata.deletion_timestamp.is_some() || matches!(phase, "Succeeded" | "Failed") {
+    /// Its ordinal in a StatefulSet. Kubernetes counts from 0.
+    pub fn ordinal(&self) -> Option<u32> {
+        self.index()?.checked_add(1)
+    }
+
+    fn state(&self) -> PlacementState {
+        let has_ended = matches!(self.status.phase.as_str(), "Succeeded" | "Failed");
+        if self.metadata.deletion_timestamp.is_some() || has_ended {
             PlacementState::Stopping
         } else if self.status.conditions.iter().any(|of| of.r#type == "Ready" && of.status == "True") {
             PlacementState::Ready
         } else {
             PlacementState::Unready
-        };
-        let networks = if phase == "Running" && !grants.is_empty() {
-            networks(&self.metadata.annotations)
-        } else {
-            Vec::new()
-        };
-        let warnings = Vec::from_iter(self.misspelled().filter(|_| phase == "Running"));
-        let fix = if self.spec.host_network {
+        }
+    }
+
+    /// How the pod gets into these networks if it runs outside of them.
+    fn fix(&self, networks: &[String], grants: &[NamespaceGrant]) -> String {
+        let PodMetadata { name, namespace, .. } = &self.metadata;
+        if self.spec.host_network {
             format!("remove hostNetwork, or the annotation {NETWORK}")
         } else if networks.iter().any(|network| grant(grants, network, namespace).is_none()) {
             format!(
                 "correct the annotation {NETWORK}, or list the namespace {namespace} in `warren up \
                  --kubernetes`; then replace the pod"
             )
+        } else if self.is_static() {
+            "a pod joins when it starts, so move its manifest out of the kubelet's directory and back"
+                .to_owned()
         } else {
             format!(
                 "a pod joins when it starts, so replace it with `kubectl delete pod -n {namespace} {name}`"
             )
-        };
-        (!name.is_empty()).then(|| {
-            let name = format!("pod {namespace}/{name}");
+        }
+    }
+
+    fn is_static(&self) -> bool {
+        self.metadata.annotations.contains_key("kubernetes.io/config.mirror")
+    }
+
+    /// None for a bookmark.
+    pub(super) fn placement(&self, grants: &[NamespaceGrant]) -> Option<(PlacementId, Placement)> {
+        let PodMetadata { name, namespace, annotations, .. } = &self.metadata;
+        if name.is_empty() {
+            return None;
+        }
+
+        let is_running = self.status.phase == "Running";
+        let networks = if is_running && !grants.is_empty() { networks(annotations) } else { Vec::new() };
+        let placement = Placement {
+            name: format!("pod {namespace}/{name}"),
+            container: format!("{namespace}/{name}"),
+            state: Some(self.state()),
+            ordinal: self.ordinal(),
+            is_static: self.is_static(),
+            fix: self.fix(&networks, grants),
+            networks,
             // A node need not have kubectl, or access for it.
-            (self.id(), Placement { name, state, networks, fix, command: None, warnings })
-        })
+            command: None,
+            warnings: Vec::from_iter(self.misspelled().filter(|_| is_running)),
+        };
+        Some((self.id(), placement))
     }
 }
 

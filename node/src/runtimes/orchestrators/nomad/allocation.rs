@@ -1,6 +1,6 @@
 //! What warren reads of an allocation. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::Deserialize;
@@ -71,15 +71,49 @@ struct TaskEvent {
     time_ns: i64,
 }
 
-/// The latest results of an allocation's checks.
-pub(super) type NomadChecks = BTreeMap<String, NomadCheck>;
+/// The latest results of an allocation's checks, by their ids.
+#[derive(Default, Deserialize)]
+pub(super) struct NomadChecks(#[serde(deserialize_with = "or_empty")] BTreeMap<String, NomadCheck>);
 
 #[derive(Deserialize)]
-pub(super) struct NomadCheck {
-    #[serde(rename = "Status")]
+#[serde(rename_all = "PascalCase")]
+struct NomadCheck {
     status: String,
     #[serde(rename = "Timestamp")]
     time_s: i64,
+    /// `readiness` for a check with `on_update = "ignore"`, and otherwise `healthiness`.
+    #[serde(default)]
+    mode: String,
+    #[serde(default)]
+    service: String,
+}
+
+impl NomadChecks {
+    /// The checks that decide about connections. An allocation has one address for all its services, so a service that
+    /// deployments ignore must not take it out, unless there is no other.
+    fn deciding(&self) -> Vec<&NomadCheck> {
+        let mut services = BTreeSet::new();
+        for check in self.0.values() {
+            if check.mode != "readiness" {
+                services.insert(&check.service);
+            }
+        }
+        self.0.values().filter(|check| services.is_empty() || services.contains(&check.service)).collect()
+    }
+
+    /// Whether there are checks, and they have passed since this time.
+    fn pass_since(&self, time_s: i64) -> bool {
+        let checks = self.deciding();
+        !checks.is_empty() && checks.iter().all(|check| check.status == "success" && check.time_s >= time_s)
+    }
+
+    /// The state that follows from the checks alone. None if there are none.
+    pub(super) fn state(&self) -> Option<PlacementState> {
+        if self.0.is_empty() {
+            return None;
+        }
+        Some(if self.pass_since(0) { PlacementState::Ready } else { PlacementState::Unready })
+    }
 }
 
 impl TaskState {
@@ -116,35 +150,52 @@ impl NomadAllocation {
         self.is_running() && self.has_checks("nomad")
     }
 
-    fn state(&self, checks: &NomadChecks) -> PlacementState {
-        if !self.is_running() {
-            let is_new = self.desired_status == "run" && self.client_status == "pending";
-            return if is_new { PlacementState::Unready } else { PlacementState::Stopping };
-        }
-        let main = self
-            .tasks()
-            .filter(|task| task.lifecycle.is_none())
-            .filter_map(|task| self.task_states.get(&task.name));
-        let main = Vec::from_iter(main.filter(|task| task.state != "dead"));
-        let turns = || main.iter().filter_map(|task| task.last_turn());
-        // A result from before a restart says nothing.
-        let started_s = turns().map(|event| event.time_ns / 1_000_000_000).max().unwrap_or_default();
-        let is_ready = !main.is_empty()
-            && main.iter().all(|task| task.state == "running")
-            && turns().all(|event| event.kind == "Started")
-            && !(self.has_checks("nomad") && checks.is_empty())
-            && checks.values().all(|check| check.status == "success" && check.time_s >= started_s)
-            && (!self.has_checks("consul")
-                || self.deployment_id.is_empty()
-                || self.deployment_status["Healthy"] == true);
-        if is_ready { PlacementState::Ready } else { PlacementState::Unready }
+    /// The tasks without a lifecycle that have not ended.
+    fn main_tasks(&self) -> Vec<&TaskState> {
+        let main = self.tasks().filter(|task| task.lifecycle.is_none());
+        main.filter_map(|task| self.task_states.get(&task.name)).filter(|task| task.state != "dead").collect()
     }
 
-    pub(super) fn placement(&self, network: &str, checks: &NomadChecks, name_server: Ipv4Addr) -> Placement {
+    /// None if the state depends on `checks`, and those could not be read.
+    fn state(&self, checks: Option<&NomadChecks>) -> Option<PlacementState> {
+        if !self.is_running() {
+            let is_new = self.desired_status == "run" && self.client_status == "pending";
+            return Some(if is_new { PlacementState::Unready } else { PlacementState::Stopping });
+        }
+
+        let tasks = self.main_tasks();
+        let turns = Vec::from_iter(tasks.iter().filter_map(|task| task.last_turn()));
+        let tasks_run = !tasks.is_empty()
+            && tasks.iter().all(|task| task.state == "running")
+            && turns.iter().all(|event| event.kind == "Started");
+        let awaits_deployment = self.has_checks("consul")
+            && !self.deployment_id.is_empty()
+            && self.deployment_status["Healthy"] != true;
+        if !tasks_run || awaits_deployment {
+            return Some(PlacementState::Unready);
+        }
+
+        // A result from before a restart says nothing.
+        let started_s = turns.iter().map(|event| event.time_ns / 1_000_000_000).max().unwrap_or_default();
+        if self.has_checks("nomad") && !checks?.pass_since(started_s) {
+            return Some(PlacementState::Unready);
+        }
+        Some(PlacementState::Ready)
+    }
+
+    pub(super) fn placement(
+        &self,
+        network: &str,
+        checks: Option<&NomadChecks>,
+        name_server: Ipv4Addr,
+    ) -> Placement {
         let command = format!("nomad alloc stop -namespace {} {:.8}", shell_word(&self.namespace), self.id);
         Placement {
             name: format!("allocation {:.8} ({})", self.id, self.name),
+            container: self.id.clone(),
             state: self.state(checks),
+            ordinal: None,
+            is_static: false,
             networks: Vec::from_iter(self.is_running().then(|| network.to_owned())),
             warnings: self.warnings(name_server).collect(),
             fix: format!("replace it with `{command}`"),
@@ -215,8 +266,29 @@ mod tests {
             let mut changed = running.clone();
             *changed.pointer_mut(place).unwrap() = value;
             let checks = NomadChecks::deserialize(&changed["checks"]).unwrap();
-            assert_eq!(NomadAllocation::deserialize(&changed).unwrap().state(&checks), expected, "{place}");
+            assert_eq!(
+                NomadAllocation::deserialize(&changed).unwrap().state(Some(&checks)),
+                Some(expected),
+                "{place}"
+            );
         }
+    }
+
+    #[test]
+    fn a_check_that_deployments_ignore_counts_only_for_a_service_that_decides() {
+        let health = json!({ "Service": "api", "Mode": "healthiness", "Status": "success", "Timestamp": 1 });
+        for (service, has_health_check, expected) in
+            [("leader", true, Ready), ("api", true, Unready), ("leader", false, Unready)]
+        {
+            let ignored =
+                json!({ "Service": service, "Mode": "readiness", "Status": "failure", "Timestamp": 1 });
+            let mut checks = json!({ "ignored": ignored });
+            if has_health_check {
+                checks["health"] = health.clone();
+            }
+            assert_eq!(NomadChecks::deserialize(&checks).unwrap().state(), Some(expected), "{checks}");
+        }
+        assert_eq!(NomadChecks::deserialize(&Value::Null).unwrap().state(), None);
     }
 
     #[test]
