@@ -19,6 +19,8 @@ pub struct Nomad {
     /// Whether the agent offers each network to Nomad as `cni/NAME`, and follows its allocations. `warren up` turns this on
     /// if it finds Nomad.
     pub enabled: bool,
+    /// Whether the agent reloads Nomad when the networks change. It never does if Nomad's configuration has changed.
+    pub reload: bool,
     /// The client's HTTP API.
     pub address: String,
     /// File with an ACL token.
@@ -42,6 +44,7 @@ impl Default for Nomad {
     fn default() -> Nomad {
         Nomad {
             enabled: false,
+            reload: true,
             address: "http://127.0.0.1:4646".into(),
             token_file: None,
             ca: None,

@@ -40,6 +40,7 @@ pub(super) const KEYS: &[&str] = &[
     "watch.sockets",
     "cdi.file",
     "nomad.enabled",
+    "nomad.reload",
     "nomad.address",
     "nomad.token_file",
     "nomad.ca",

@@ -1,19 +1,78 @@
 //! Finds the processes of other programs on this host.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
-/// The pids and arguments of the processes with this name. Leaves out those in containers with a network of their own.
-pub fn named(name: &str) -> Vec<(i32, Vec<String>)> {
-    let own = fs::read_link("/proc/self/ns/net").ok();
-    let read = |entry: fs::DirEntry| {
-        let (pid, dir) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
-        let is_it = fs::read_to_string(dir.join("comm")).ok()?.trim_end() == name
-            && fs::read_link(dir.join("ns/net")).ok() == own;
-        // Any user can give a process this name, and any arguments.
-        let is_root =
-            || fs::read_to_string(dir.join("status")).is_ok_and(|text| text.contains("\nUid:\t0\t"));
-        let line = (is_it && is_root()).then(|| fs::read_to_string(dir.join("cmdline")))?.ok()?;
-        Some((pid, line.split(['\0', '=']).skip(1).map(str::to_owned).collect()))
-    };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
+/// The unit of the times in `/proc/PID/stat`: `USER_HZ` is 100 on all architectures that warren runs on.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+/// The flags of a listening socket in `/proc/net/unix`.
+const LISTENING: &str = "00010000";
+
+/// A process of root in this host's network namespace.
+pub struct HostProcess {
+    pub pid: i32,
+    /// Without the program's name. `--key=value` is two arguments.
+    pub arguments: Vec<String>,
+}
+
+/// The processes with this name. Leaves out those in containers with a network of their own.
+pub fn named(name: &str) -> Vec<HostProcess> {
+    let own_netns = fs::read_link("/proc/self/ns/net").ok();
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| read(&entry.path(), name, own_netns.as_deref())).collect()
+}
+
+fn read(dir: &Path, name: &str, netns: Option<&Path>) -> Option<HostProcess> {
+    let pid = dir.file_name()?.to_str()?.parse().ok()?;
+    if fs::read_to_string(dir.join("comm")).ok()?.trim_end() != name {
+        return None;
+    }
+    // Any user can give a process this name, and any arguments.
+    let is_root = fs::read_to_string(dir.join("status")).ok()?.contains("\nUid:\t0\t");
+    if !is_root || fs::read_link(dir.join("ns/net")).ok().as_deref() != netns {
+        return None;
+    }
+
+    let line = fs::read_to_string(dir.join("cmdline")).ok()?;
+    Some(HostProcess { pid, arguments: line.split(['\0', '=']).skip(1).map(str::to_owned).collect() })
+}
+
+impl HostProcess {
+    fn file(&self, name: &str) -> PathBuf {
+        PathBuf::from(format!("/proc/{}/{name}", self.pid))
+    }
+
+    pub fn working_directory(&self) -> Option<PathBuf> {
+        fs::read_link(self.file("cwd")).ok()
+    }
+
+    pub fn started_at(&self) -> Option<SystemTime> {
+        let stat = fs::read_to_string(self.file("stat")).ok()?;
+        // Field 22 of proc_pid_stat(5). The name in field 2 may contain spaces.
+        let ticks: u64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
+        let after_boot = CLOCK_TICK.mul_f64(ticks as f64);
+
+        let uptime_s: f64 = fs::read_to_string("/proc/uptime").ok()?.split(' ').next()?.parse().ok()?;
+        let age = Duration::try_from_secs_f64(uptime_s).ok()?.saturating_sub(after_boot);
+        SystemTime::now().checked_sub(age)
+    }
+
+    /// The paths of the Unix sockets on which it listens.
+    pub fn listening_sockets(&self) -> Vec<PathBuf> {
+        let descriptors = fs::read_dir(self.file("fd")).into_iter().flatten().flatten();
+        let open = BTreeSet::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
+
+        let mut paths = Vec::new();
+        for line in fs::read_to_string(self.file("net/unix")).unwrap_or_default().lines() {
+            let fields = Vec::from_iter(line.split_ascii_whitespace());
+            if let [_, _, _, LISTENING, _, _, inode, path] = fields[..]
+                && open.contains(Path::new(&format!("socket:[{inode}]")))
+            {
+                paths.push(PathBuf::from(path));
+            }
+        }
+        paths
+    }
 }

@@ -39,9 +39,7 @@ pub struct KubernetesChoices {
 
 /// Adds the settings, after a check that they will work.
 pub fn choose(args: &KubernetesChoices, settings: &mut ConfigDocument) -> Result<(), Error> {
-    if !settings.has("nomad.enabled")
-        && (Path::new("/etc/nomad.d").exists() || !nomad::agent_pids().is_empty())
-    {
+    if !settings.has("nomad.enabled") && (Path::new("/etc/nomad.d").exists() || nomad::is_running()) {
         settings.set("nomad.enabled", true)?;
     }
     if !args.kubernetes.is_empty() || (args.no_kubernetes && settings.has("kubernetes")) {
@@ -87,7 +85,7 @@ pub fn choose(args: &KubernetesChoices, settings: &mut ConfigDocument) -> Result
 fn kubelets_config() -> Option<PathBuf> {
     let named = processes::named("kubelet")
         .into_iter()
-        .filter_map(|(_, words)| words.into_iter().skip_while(|word| word != "--kubeconfig").nth(1));
+        .filter_map(|kubelet| kubelet.arguments.into_iter().skip_while(|word| word != "--kubeconfig").nth(1));
     named
         .map(PathBuf::from)
         .chain(KUBECONFIGS.map(PathBuf::from))
@@ -174,7 +172,7 @@ pub fn uninstall(config: &Config) -> Vec<String> {
         Err(error) => notes.push(format!("cannot remove the iptables rules for Nomad: {error:#}")),
     }
     notes.extend(
-        (config.nomad.enabled && !nomad::agent_pids().is_empty())
+        (config.nomad.enabled && nomad::is_running())
             .then(|| "restart Nomad, so that it no longer offers the private networks".to_owned()),
     );
     notes

@@ -4,13 +4,14 @@ mod allocation;
 mod client;
 mod modes;
 pub mod outside;
+mod reload;
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-pub use self::modes::{agent_pids, set_stamp};
+pub use self::modes::set_stamp;
 use super::http::{ApiAccess, ApiConnection, read_text};
 use super::placements::{self, PlacementReport};
 use crate::api::ApiState;
@@ -26,10 +27,15 @@ pub async fn follow(api: ApiState) {
     let node = watch::Sender::new(None);
     tokio::join!(
         client::follow(&api, &report_tx, &node),
-        modes::keep(&api),
+        modes::keep(&api, node.subscribe()),
         keep_rules(&api),
         placements::follow(&api, |id| matches!(id, PlacementId::Allocation(_)), report_rx)
     );
+}
+
+/// Whether a Nomad agent runs on this host.
+pub fn is_running() -> bool {
+    !reload::agents().is_empty()
 }
 
 /// The ids of the allocations that have a member.

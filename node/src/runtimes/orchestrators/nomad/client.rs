@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::allocation::{NomadAllocation, NomadChecks};
-use super::{agent_pids, attached, connect, modes};
+use super::{attached, connect, is_running, modes};
 use crate::api::ApiState;
 use crate::config::{Config, Nomad};
 use crate::finding::Finding;
@@ -224,7 +224,7 @@ fn outage(api: &ApiState, list: &AllocationList, checks: &CheckResults) -> Optio
         AllocationList::Awaited | AllocationList::Listed(_) | AllocationList::NoClient => None,
     };
     let error = list_error.or(checks.error.as_ref())?;
-    if attached(api).is_empty() && agent_pids().is_empty() {
+    if attached(api).is_empty() && !is_running() {
         return None;
     }
 

@@ -1,67 +1,55 @@
 //! A plugin list for each network, which makes it the network mode `cni/NAME`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 use std::{fs, io};
 
 use blake2::{Blake2s256, Digest as _};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use super::outside;
+use super::reload::NomadReloads;
 use crate::agent::TICK;
 use crate::api::ApiState;
 use crate::config::{Config, Nomad};
 use crate::finding::Finding;
 use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
 use crate::runtimes::orchestrators::cni_lists::{self, PluginList};
-use crate::runtimes::processes;
 use crate::store::write_whole;
 
 const STAMP: &str = "warren-networks";
-/// How long Nomad may take to start, if its API cannot tell.
-const START: Duration = Duration::from_secs(120);
 
-/// The Nomad agents on this host.
-pub fn agent_pids() -> Vec<i32> {
-    processes::named("nomad")
-        .into_iter()
-        .filter(|(_, words)| words.first().is_some_and(|word| word == "agent"))
-        .map(|(pid, _)| pid)
-        .collect()
-}
+/// Keeps the lists current, and has Nomad read them. `nodes` are Nomad's descriptions of this client.
+pub(super) async fn keep(api: &ApiState, mut nodes: watch::Receiver<Option<Value>>) {
+    let slot = api.agent.findings.slot();
+    let stamp = api.config.nomad.cni_bin_dir.join(STAMP);
+    let mut reloads = NomadReloads::default();
 
-pub(super) async fn keep(api: &ApiState) {
-    let problems = api.agent.findings.slot();
-    // The processes that may have read older lists, each with the time at which to reload it.
-    let mut outdated = BTreeMap::<i32, Instant>::new();
     loop {
-        let (wanted, config) = (WantedNetworks::of(&api.state.borrow(), &api.config), api.config.clone());
-        let Ok((has_changed, findings)) = tokio::task::spawn_blocking(move || write(&config, &wanted)).await
-        else {
+        let wanted = WantedNetworks::of(&api.state.borrow(), &api.config);
+        let config = api.config.clone();
+        let Ok((has_changed, mut findings)) = spawn_blocking(move || write(&config, &wanted)).await else {
             return;
         };
-        problems.set(findings);
+
         if has_changed {
-            agent_pids()
-                .into_iter()
-                .for_each(|pid| _ = outdated.entry(pid).or_insert(Instant::now() + START));
+            reloads.note_new_modes();
         }
-        // SIGHUP kills a Nomad that is still starting. It serves its API just before it handles signals.
-        if !outdated.is_empty() && super::connect(&api.config.nomad).await.is_ok() {
-            outdated.values_mut().for_each(|at| *at = (*at).min(Instant::now() + 2 * TICK));
-        }
-        sleep(TICK).await;
-        for (pid, _) in outdated
-            .extract_if(.., |_, at| *at <= Instant::now())
-            .filter(|(pid, _)| agent_pids().contains(pid))
+        if nodes.has_changed().unwrap_or(false)
+            && let Some(node) = &*nodes.borrow_and_update()
         {
-            tracing::info!(pid, "reloading Nomad, because its networks have changed");
-            if let Some(Err(error)) = Pid::from_raw(pid).map(|pid| kill_process(pid, Signal::HUP)) {
-                tracing::warn!(pid, "cannot reload Nomad: {error}");
-            }
+            let version = node["Attributes"][format!("plugins.cni.version.{STAMP}")].as_str();
+            reloads.note_reported_stamp(version.unwrap_or_default(), &stamp);
         }
+        if reloads.is_waiting() && super::connect(&api.config.nomad).await.is_ok() {
+            reloads.note_api_answers();
+        }
+
+        findings.extend(reloads.reload(&api.config));
+        slot.set(findings);
+        sleep(TICK).await;
     }
 }
 
