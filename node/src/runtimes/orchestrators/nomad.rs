@@ -1,6 +1,7 @@
 //! Nomad: offers each network as a network mode, and watches the allocations of this client.
 
 mod allocation;
+mod bridges;
 mod client;
 mod modes;
 pub mod outside;

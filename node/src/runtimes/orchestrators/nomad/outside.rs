@@ -15,12 +15,14 @@ use anyhow::{Context as _, ensure};
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 
+use super::bridges;
+
 pub(super) const PLUGINS: [&str; 3] = ["ptp", "host-local", "portmap"];
 /// Where distributions install them.
 const PACKAGED: &str = "/usr/lib/cni:/usr/libexec/cni";
 /// The leases of `host-local` must not survive a reboot.
 const LEASES: &str = "/run/cni";
-/// The name of the plugins' network, and the comment of the rules.
+/// The name of the plugins' network and of our chain, and the comment of the rules.
 const NAME: &str = "warren-nomad";
 
 pub(super) fn find_plugin(path: &OsStr, name: &str) -> Option<PathBuf> {
@@ -123,15 +125,13 @@ impl OutsideLink<'_> {
 }
 
 fn add_shared_rules(subnet: Ipv4Net) -> anyhow::Result<()> {
+    close_bridges()?;
+
     // The table `mangle` comes before whatever Docker accepts.
-    let closed = |packets: String| {
-        ("mangle", format!("FORWARD {packets} -m conntrack ! --ctstate DNAT,ESTABLISHED,RELATED -j DROP"))
-    };
+    let uninvited = "-m conntrack ! --ctstate DNAT,ESTABLISHED,RELATED";
     for (table, rule) in [
-        closed(format!("-d {subnet}")),
-        // Other members have their way to the outside on these bridges.
-        closed(format!("-s {subnet} -o docker+")),
-        closed(format!("-s {subnet} -o podman+")),
+        ("mangle", format!("FORWARD -d {subnet} {uninvited} -j DROP")),
+        ("mangle", format!("FORWARD -s {subnet} {uninvited} -j {NAME}")),
         ("filter", format!("FORWARD -d {subnet} -j ACCEPT")),
         ("filter", format!("FORWARD -s {subnet} -j ACCEPT")),
         ("nat", format!("POSTROUTING -s {subnet} -j MASQUERADE")),
@@ -139,6 +139,24 @@ fn add_shared_rules(subnet: Ipv4Net) -> anyhow::Result<()> {
         let run = |verb| iptables(&format!("-t {table} {verb} {rule} -m comment --comment {NAME}"));
         // The operator's own filters come first.
         run("-C").or_else(|_| run(if table == "filter" { "-A" } else { "-I" }))?;
+    }
+    Ok(())
+}
+
+/// Updates the chain that drops packets to the runtimes' bridges. No bridge is open in between.
+fn close_bridges() -> anyhow::Result<()> {
+    let listing =
+        iptables(&format!("-t mangle -S {NAME}")).or_else(|_| iptables(&format!("-t mangle -N {NAME}")))?;
+    let prefix = format!("-A {NAME} ");
+    let present = Vec::from_iter(listing.lines().filter_map(|line| line.strip_prefix(&prefix)));
+    let wanted = bridges::rules(&iptables("-t filter -S")?);
+
+    for rule in wanted.iter().filter(|rule| !present.contains(&rule.as_str())) {
+        let verb = if rule.ends_with("RETURN") { "-I" } else { "-A" };
+        iptables(&format!("-t mangle {verb} {NAME} {rule}"))?;
+    }
+    for rule in present.iter().filter(|rule| !wanted.iter().any(|other| other == *rule)) {
+        iptables(&format!("-t mangle -D {NAME} {rule}"))?;
     }
     Ok(())
 }
@@ -159,6 +177,9 @@ pub fn remove_shared_rules() -> anyhow::Result<usize> {
     let running = allocations()?.iter().filter(|(_, is_there)| *is_there).count();
     if running == 0 {
         ["nat", "filter", "mangle"].into_iter().try_for_each(|table| remove_rules(table, NAME))?;
+        if iptables(&format!("-t mangle -F {NAME}")).is_ok() {
+            iptables(&format!("-t mangle -X {NAME}"))?;
+        }
     }
     Ok(running)
 }
