@@ -92,7 +92,7 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
     let read = gossip::text_file::read(std::io::stdin());
     let read = read.map_err(|e| CniError::new(UNDECODABLE, format!("cannot read standard input: {e}")));
     let config = read.and_then(|text| config(&text, &environment));
-    let version = config.as_ref().map_or(VERSIONS[2], |config| config.cni_version.as_str()).to_owned();
+    let version = config.as_ref().map_or("1.0.0", |config| config.cni_version.as_str()).to_owned();
     match config.and_then(|config| Invocation { environment, config }.answer()) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(answer)) => {
@@ -117,7 +117,7 @@ fn config(text: &str, environment: &BTreeMap<String, String>) -> Result<NetworkC
     let mut config: NetworkConfig = serde_json::from_str(text)
         .map_err(|e| CniError::new(UNDECODABLE, format!("invalid configuration: {e}")))?;
     if config.cni_version.is_empty() {
-        config.cni_version = VERSIONS[0].to_owned();
+        config.cni_version = "0.3.1".to_owned();
     }
     Ok(config)
 }

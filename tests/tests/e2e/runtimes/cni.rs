@@ -50,7 +50,7 @@ fn every_command_works_in_every_spec_version() {
     let host = &hosts[0];
     let (ok, versions) = call("VERSION", &json!({ "cniVersion": "1.0.0" }), &[]);
     assert!(ok && versions["supportedVersions"].as_array().unwrap().contains(&json!("1.1.0")), "{versions}");
-    for (number, version) in ["0.3.1", "0.4.0", "1.0.0", "1.1.0"].iter().enumerate() {
+    for (number, version) in ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"].iter().enumerate() {
         let container = host.bare_container(&format!("c{number}"));
         let path = container.netns().path().display().to_string();
         let (config, of) = (config(host, version), of(&container, &path));
