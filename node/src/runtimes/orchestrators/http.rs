@@ -1,18 +1,18 @@
 //! A client of the HTTP APIs of Nomad and Kubernetes.
 
+mod tls;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::{Method, Request, Response, Uri};
+use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,6 +31,8 @@ pub(super) struct ApiAccess {
     /// The name in the server's certificate, if it is not that in the URL.
     pub(super) server_name: Option<String>,
     pub(super) ca: Option<String>,
+    /// Whether any certificate of the server is accepted.
+    pub(super) is_insecure: bool,
     pub(super) cert: Option<String>,
     pub(super) key: Option<String>,
     pub(super) token: Option<String>,
@@ -41,6 +43,16 @@ pub(super) struct ApiConnection {
     sender: SendRequest<Full<Bytes>>,
     url: Uri,
     token: Option<String>,
+}
+
+/// A response with another status than success.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct ApiRefusal {
+    pub(super) status: StatusCode,
+    pub(super) message: String,
+    /// The pause that the server has asked for.
+    pub(super) retry_after: Option<Duration>,
 }
 
 pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
@@ -59,29 +71,16 @@ impl ApiAccess {
                 return speak_http(stream).await;
             }
             let name = ServerName::try_from(self.server_name.as_deref().unwrap_or(host).to_owned())?;
-            speak_http(tokio_rustls::TlsConnector::from(Arc::new(self.tls()?)).connect(name, stream).await?)
-                .await
+            speak_http(
+                tokio_rustls::TlsConnector::from(Arc::new(tls::client_config(self)?))
+                    .connect(name, stream)
+                    .await?,
+            )
+            .await
         };
         let sender =
             within(TIMEOUT, open).await.with_context(|| format!("cannot connect to {host}, port {port}"))?;
         Ok(ApiConnection { sender, url, token: self.token.clone() })
-    }
-
-    fn tls(&self) -> anyhow::Result<ClientConfig> {
-        let certificates =
-            |pem: &str| Vec::from_iter(CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok));
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates(self.ca.as_deref().unwrap_or_default()));
-        anyhow::ensure!(!roots.is_empty(), "no certificate of its certificate authority is configured");
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-        let Some((cert, key)) = self.cert.as_ref().zip(self.key.as_ref()) else {
-            return Ok(config.with_no_client_auth());
-        };
-        // The parser's errors quote the key.
-        let key =
-            PrivateKeyDer::from_pem_slice(key.as_bytes()).ok().context("the client's key is not in PEM")?;
-        Ok(config.with_client_auth_cert(certificates(cert), key)?)
     }
 }
 
@@ -105,7 +104,7 @@ impl ApiConnection {
         within(TIMEOUT, async { json(self.send(path, None).await?).await }).await
     }
 
-    /// Sends GET, or POST if there is a body. Any status but success is an error. There is no timeout.
+    /// Sends GET, or POST if there is a body. Any status but success is an [`ApiRefusal`]. There is no timeout.
     pub(super) async fn send(
         &mut self,
         path: &str,
@@ -124,17 +123,25 @@ impl ApiConnection {
         self.sender.ready().await?;
         let response =
             self.sender.send_request(request.context("the token is not a single line of text")?).await?;
-        let (status, path) = (response.status(), path.split('?').next().unwrap_or(path));
-        if !status.is_success() {
-            // Only Kubernetes explains itself in JSON.
-            let body: Value = json(response).await.unwrap_or_default();
-            bail!(
-                "{path} answers {status}{}",
-                body["message"].as_str().map(|why| format!(" ({why:.300})")).unwrap_or_default()
-            );
+        if response.status().is_success() {
+            return Ok(response);
         }
-        Ok(response)
+        Err(refusal(path, response).await.into())
     }
+}
+
+async fn refusal(path: &str, response: Response<Incoming>) -> ApiRefusal {
+    let status = response.status();
+    let seconds = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
+
+    let path = path.split('?').next().unwrap_or(path);
+    let mut message = format!("{path} answers {status}");
+    // Only Kubernetes explains itself in JSON.
+    let body: Value = json(response).await.unwrap_or_default();
+    if let Some(reason) = body["message"].as_str() {
+        message += &format!(" ({reason:.300})");
+    }
+    ApiRefusal { status, message, retry_after: seconds.map(Duration::from_secs) }
 }
 
 pub(super) async fn json<T: DeserializeOwned>(response: Response<Incoming>) -> anyhow::Result<T> {

@@ -90,6 +90,7 @@ async fn connect(config: &Nomad) -> anyhow::Result<ApiConnection> {
         url: config.address.clone(),
         server_name: None,
         ca: ca?,
+        is_insecure: false,
         cert: cert?,
         key: key?,
         token: token?,

@@ -32,7 +32,9 @@ async fn parse(yaml: &str, dir: &Path) -> anyhow::Result<ApiAccess> {
         found.map(|item| &item[kind]).with_context(|| format!("it has no current {kind}"))
     };
     let context = named("context", &config["current-context"])?;
-    let (cluster, user) = (named("cluster", &context["cluster"])?, named("user", &context["user"])?);
+    let cluster = named("cluster", &context["cluster"])?;
+    // A proxy on the node may add the credentials.
+    let user = if text(&context["user"]).is_some() { named("user", &context["user"])? } else { &Value::Null };
     let content = |of: &Value, key: &str| match text(&of[format!("{key}-data")]) {
         Some(data) => {
             let bytes = STANDARD
@@ -48,6 +50,7 @@ async fn parse(yaml: &str, dir: &Path) -> anyhow::Result<ApiAccess> {
         url: text(&cluster["server"]).context("its cluster has no server")?,
         server_name: text(&cluster["tls-server-name"]),
         ca: content(cluster, "certificate-authority")?,
+        is_insecure: cluster["insecure-skip-tls-verify"] == true,
         cert: content(user, "client-certificate")?.or(text(&issued["clientCertificateData"])),
         key: content(user, "client-key")?.or(text(&issued["clientKeyData"])),
         token: content(user, "tokenFile")?.or(text(&user["token"])).or(text(&issued["token"])),
