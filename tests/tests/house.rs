@@ -86,6 +86,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/api.rs",
                 "node/src/client/http.rs",
                 "node/src/runtimes/docker.rs",
+                "node/src/runtimes/orchestrators/kubernetes/containerd.rs",
                 "node/src/cli/forward/listener.rs",
             ],
             "UnixStream",

@@ -97,9 +97,9 @@ pub struct Kubernetes {
     pub kubeconfig: Option<PathBuf>,
     /// Name of this node. `warren up` takes it from the credentials.
     pub node: Option<String>,
-    /// Directory of the cluster's CNI plugin list. `warren up` finds the usual ones.
+    /// Directory of the cluster's CNI plugin list. `warren up` asks containerd, or finds the usual ones.
     pub cni_config_dir: Option<PathBuf>,
-    /// Directory of the cluster's CNI plugins. Default: each usual one that has the list's first plugin.
+    /// Directory of the cluster's CNI plugins, if containerd does not say. Default: each usual one that has the list's first plugin.
     pub cni_bin_dir: Option<PathBuf>,
 }
 

@@ -10,6 +10,7 @@ use crate::client::block_on;
 use crate::config::{Config, DEFAULT_PATH, NamespaceGrant};
 use crate::error::Error;
 use crate::region::address;
+use crate::runtimes::orchestrators::kubernetes::containerd::{self, CniDirectories};
 use crate::runtimes::orchestrators::kubernetes::{self, chain};
 use crate::runtimes::orchestrators::{cni_lists, nomad};
 use crate::runtimes::processes;
@@ -65,10 +66,11 @@ pub fn choose(args: &KubernetesChoices, settings: &mut ConfigDocument) -> Result
             file.display()
         ))
     })?;
-    let usual = chain::CONFIG_DIRS.into_iter().find(|dir| !cni_lists::read_all(dir.as_ref()).is_empty());
+
+    let runtime = block_on(containerd::ask(own.cni_config_dir.as_deref()))?;
     let dir =
-        own.cni_config_dir.get_or_insert(usual.unwrap_or(chain::CONFIG_DIRS[1]).into()).display().to_string();
-    chain::find(&own).map_err(|error| {
+        own.cni_config_dir.get_or_insert_with(|| lists_directory(runtime.as_ref())).display().to_string();
+    chain::find(&own, runtime.as_ref()).map_err(|error| {
         Error::failed(format!("cannot join the cluster's plugins: {error:#}"))
             .hint(format!("warren's settings are in {DEFAULT_PATH}"))
     })?;
@@ -80,6 +82,15 @@ pub fn choose(args: &KubernetesChoices, settings: &mut ConfigDocument) -> Result
         }
     }
     Ok(())
+}
+
+/// The directory of the cluster's plugin list: the one that containerd names, or else a usual one.
+fn lists_directory(runtime: Option<&CniDirectories>) -> PathBuf {
+    if let Some(runtime) = runtime {
+        return runtime.lists.clone();
+    }
+    let usual = chain::CONFIG_DIRS.into_iter().find(|dir| !cni_lists::read_all(dir.as_ref()).is_empty());
+    usual.unwrap_or(chain::CONFIG_DIRS[1]).into()
 }
 
 fn kubelets_config() -> Option<PathBuf> {
@@ -94,9 +105,14 @@ fn kubelets_config() -> Option<PathBuf> {
 
 /// Links the plugin where the orchestrators look for it. Returns whether the binary behind the links is new.
 pub fn install(config: &Config, files: &InstalledFiles) -> Result<bool, Error> {
-    // The agent reports a list that cannot be used.
-    let of_cluster = chain::find(&config.kubernetes).ok().filter(|_| !config.kubernetes.networks.is_empty());
-    let mut links = of_cluster.map(|(_, links)| links).unwrap_or_default();
+    let mut links = Vec::new();
+    if !config.kubernetes.networks.is_empty() {
+        let runtime = block_on(containerd::ask(config.kubernetes.cni_config_dir.as_deref()))?;
+        // The agent reports a list that cannot be used.
+        if let Ok(found) = chain::find(&config.kubernetes, runtime.as_ref()) {
+            links = found.links;
+        }
+    }
     links.extend(
         Some(config.nomad.cni_bin_dir.join("warren"))
             .filter(|link| config.nomad.enabled && !files.is_foreign(link)),

@@ -1,6 +1,7 @@
 //! Kubernetes: keeps warren in the cluster's plugin list, and watches the pods of this node.
 
 pub mod chain;
+pub mod containerd;
 mod findings;
 mod kubeconfig;
 pub mod pod;
