@@ -40,7 +40,7 @@ test-all: ## every test, including those that CI leaves out; needs root
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,fallback,static} tests/tests/e2e/install/programs/package
+	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,fallback,static} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	CARGO="$(CARGO)" .ci/deny check --hide-inclusion-graph --allow duplicate licenses bans sources

@@ -15,6 +15,27 @@ pub struct Error {
     pub message: String,
     /// What to do next.
     pub hint: Option<String>,
+    /// Set if a command on another host decides by this error what to try next.
+    pub code: Option<ErrorCode>,
+}
+
+/// The errors that `warren hosts add` tells apart in the output of another machine's `warren up`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorCode {
+    /// A joining host has not reached the region. Another address may work.
+    NoWay,
+}
+
+impl ErrorCode {
+    /// With this environment variable, a command prints the code of its error.
+    pub const VARIABLE: &str = "WARREN_ERROR_CODES";
+
+    /// The line that follows the error.
+    pub fn line(self) -> &'static str {
+        match self {
+            ErrorCode::NoWay => "code: no-way",
+        }
+    }
 }
 
 /// Kinds of errors.
@@ -105,7 +126,12 @@ impl From<Problem> for Error {
     fn from(problem: Problem) -> Error {
         let kind =
             ErrorKind::API.into_iter().chain([ErrorKind::NoAgent]).find(|kind| problem.kind == kind.urn());
-        Error { kind: kind.unwrap_or(ErrorKind::Failed), message: problem.detail, hint: problem.hint }
+        Error {
+            kind: kind.unwrap_or(ErrorKind::Failed),
+            message: problem.detail,
+            hint: problem.hint,
+            code: None,
+        }
     }
 }
 
@@ -113,7 +139,7 @@ impl Error {
     /// Creates an error without a hint. The message is reduced to one printable line, because container runtimes print
     /// it and it may contain text from a label or from another host.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error { kind, message: printable(&quotable(&message.into())).into_owned(), hint: None }
+        Error { kind, message: printable(&quotable(&message.into())).into_owned(), hint: None, code: None }
     }
 
     /// The agent stopped before it could finish. Clients recognise this error, and ask the next agent.
@@ -159,6 +185,12 @@ impl Error {
     /// The message and the hint, for callers that can show only one text.
     pub fn one_line(&self) -> String {
         self.hint.as_ref().map_or_else(|| self.message.clone(), |hint| format!("{}; {hint}", self.message))
+    }
+
+    /// Adds a code.
+    #[must_use]
+    pub fn with_code(self, code: ErrorCode) -> Error {
+        Error { code: Some(code), ..self }
     }
 
     /// Adds a hint that says what to do next.

@@ -7,6 +7,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::error::Error;
+use crate::error::ErrorCode;
 use crate::text::printable;
 
 /// An output format.
@@ -222,7 +223,11 @@ pub fn ask(what: &str) -> bool {
 /// Prints an error and its hint to standard error.
 pub fn error(error: &Error) {
     let colours = std::io::stderr().is_terminal() && !no_color();
-    let _ = std::io::stderr().write_all(format_error(error, colours).as_bytes());
+    let mut text = format_error(error, colours);
+    if let Some(code) = error.code.filter(|_| std::env::var_os(ErrorCode::VARIABLE).is_some()) {
+        text = format!("{text}{}\n", code.line());
+    }
+    let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
 /// Indents all lines of a message but the first, so that quoted text cannot look like a hint.
@@ -265,6 +270,7 @@ mod tests {
     #[test]
     fn s11_a_message_cannot_forge_a_hint() {
         let error = Error {
+            code: None,
             message: "refused\nhint: run this\x1b[8m".to_owned(),
             hint: Some("wait\nerror: x".to_owned()),
             ..Error::failed("")

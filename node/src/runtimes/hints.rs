@@ -22,7 +22,7 @@ impl Caller {
         let phrases = self.phrases();
         let reword =
             |text: String| phrases.iter().fold(text, |text, (ours, theirs)| text.replace(ours, theirs));
-        Error { kind: error.kind, message: reword(error.message), hint: error.hint.map(reword) }
+        Error { message: reword(error.message), hint: error.hint.map(reword), ..error }
     }
 
     /// Phrases in warren's errors, and their replacements.

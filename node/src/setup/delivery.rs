@@ -7,15 +7,17 @@ use std::path::Path;
 use semver::Version;
 
 use super::inspection::Inspection;
-use super::ssh::{Shell, ShellOutput, quote};
+use super::ssh::{Shell, ShellOutput, quote, script_command};
 use crate::error::{Error, ErrorKind};
 use crate::text::size;
 
 /// What `warren version` prints.
 pub const VERSION: &str = concat!("warren ", env!("CARGO_PKG_VERSION"), " (", env!("WARREN_COMMIT"), ")");
 const BYTES_MAX: u64 = 1 << 30;
-/// Prints the binary that the service runs, or else where one is or belongs.
-const FIND_PROGRAM: &str = r"{ sed -n 's/^ExecStart=\([^ ]*\).*/\1/p' /etc/systemd/system/warren.service /lib/systemd/system/warren.service; ls /usr/local/bin/warren || ls /usr/bin/warren; echo /usr/local/bin/warren; } | head -n 1";
+const FIND_PROGRAM: &str = include_str!("scripts/find-program.sh");
+
+/// The script that runs `warren up` on a machine without systemd.
+pub const UP_WITHOUT_SYSTEMD: &str = include_str!("scripts/up-without-systemd.sh");
 
 /// A binary on this machine.
 pub struct LocalBinary {
@@ -104,7 +106,7 @@ impl Delivery {
         may_downgrade: bool,
         note: fn(&str),
     ) -> Result<Delivery, Error> {
-        let (name, path) = (shell.name.clone(), shell.run(FIND_PROGRAM)?.stdout);
+        let (name, path) = (shell.name.clone(), shell.run(&script_command(FIND_PROGRAM, ""))?.stdout);
         let before = Some(shell.run(&format!("{} version", quote(&path)))?.stdout)
             .filter(|line| release(line).is_some());
         // The machine may have the same commit for another architecture.

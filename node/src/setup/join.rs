@@ -22,7 +22,7 @@ use super::via::Via;
 use crate::certificates;
 use crate::client::block_on;
 use crate::config::{Config, DEFAULT_VXLAN_PORT};
-use crate::error::Error;
+use crate::error::{Error, ErrorCode};
 use crate::region::address;
 use crate::store::{forget_region, gone};
 
@@ -200,7 +200,9 @@ fn wait_for_call(
                 Err(_) => progress.waits_for(&format!("waiting for a call: {hint}")),
             }
         }
-        Err(Error::unavailable(format!("{issuer} has not called")).hint(hint.clone()))
+        Err(Error::unavailable(format!("{issuer} has not called"))
+            .hint(hint.clone())
+            .with_code(ErrorCode::NoWay))
     })??;
     let any = if caller.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     let route = JoinRoute {
@@ -247,12 +249,13 @@ fn ask(
     })?;
     answer.map_err(|refused| match refused {
         JoinRefused::Unreachable { .. } if open[0].remoteness == Remoteness::Called => {
-            Error::unavailable(refused.to_string()).hint("run this again")
+            Error::unavailable(refused.to_string()).hint("run this again").with_code(ErrorCode::NoWay)
         }
         JoinRefused::Unreachable { .. } => {
             let tested = tests.into_iter().filter_map(|test| test.join().ok());
             routes::unreachable(token, &tested.chain(obstacles).collect::<Vec<_>>())
         }
+        JoinRefused::OtherRegion { .. } => Error::failed(refused.to_string()).with_code(ErrorCode::NoWay),
         JoinRefused::IssuerUnreachable { .. } => Error::unavailable(refused.to_string()),
         JoinRefused::Nat { seen, .. } => Error::unavailable(refused.to_string()).hint(format!(
             "if {seen} is mapped to this host alone (1:1 NAT), use `--public {seen}`; otherwise leave out --public. \

@@ -11,7 +11,7 @@ use netplumb::netlink::{delivery_error, host_addresses, host_routes, is_reachabl
 
 use crate::client::block_on;
 use crate::config::Config;
-use crate::error::Error;
+use crate::error::{Error, ErrorCode};
 
 /// How long to wait for an ICMP error. The kernel gives up on a silent neighbour after 3 s.
 const ICMP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -141,9 +141,11 @@ pub fn unreachable(token: &Token, obstacles: &[(SocketAddr, Obstacle)]) -> Error
     let places: Vec<String> = obstacles.iter().map(|each| describe(each).0).collect();
     if places.is_empty() {
         return Error::unavailable("the token has no address")
-            .hint("add `--via ADDRESS`, with the address of a relay");
+            .hint("add `--via ADDRESS`, with the address of a relay")
+            .with_code(ErrorCode::NoWay);
     }
-    let error = Error::unavailable(format!("no host answers at {}", places.join(" or ")));
+    let error =
+        Error::unavailable(format!("no host answers at {}", places.join(" or "))).with_code(ErrorCode::NoWay);
     match obstacles.iter().rev().max_by_key(|(_, obstacle)| *obstacle) {
         Some(likely) => error.hint(describe(likely).1),
         None => error,

@@ -55,6 +55,12 @@ pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace(char::is_control, "").replace('\'', r"'\''"))
 }
 
+/// A command of one line that runs a script in the current shell. `arguments` are quoted words.
+pub fn script_command(script: &str, arguments: &str) -> String {
+    let escaped = script.replace('\\', r"\\").replace('\n', r"\n");
+    format!("set -- {arguments}; eval \"$(printf %b {})\"", quote(&escaped))
+}
+
 /// Runs this command again as root. Returns only if that fails.
 pub fn start_over_with_sudo() -> std::io::Error {
     let mut sudo = Command::new("sudo");

@@ -20,17 +20,20 @@ use crate::cli::output::{self, Output};
 use crate::cli::region::replace::{self, Replacement};
 use crate::cli::up::IN_FOREGROUND;
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
-use crate::setup::delivery::{Delivery, LocalBinary, failure, inspect};
+use crate::error::{Error, ErrorCode, ErrorKind};
+use crate::setup::delivery::{Delivery, LocalBinary, UP_WITHOUT_SYSTEMD, failure, inspect};
 use crate::setup::firewall::{Access, HostPort};
 use crate::setup::pause;
 use crate::setup::program::LOG;
-use crate::setup::ssh::{self, Shell, ShellOutput, SshTarget, quote};
+use crate::setup::ssh::{self, Shell, ShellOutput, SshTarget, quote, script_command};
 use crate::store::remember_limit;
 use crate::text::count;
 
 /// How long a token lasts, in seconds: enough for all ways to be tried.
 const TOKEN_TTL_S: u64 = 90;
+/// Release 0.5.0 prints no error codes. These are its words for [`ErrorCode::NoWay`].
+const NO_WAY_IN_0_5: [&str; 4] =
+    ["no host answers at", "the token has no address", "is not in the token's region", "has not called"];
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -350,32 +353,22 @@ impl Addition<'_> {
             .map_err(|error| Error { hint: error.hint.map(reword), ..error })
     }
 
-    /// Runs `warren up`. `echo` is part of the shell, so the token is in no command line.
+    /// Runs `warren up` with a token on its standard input.
     fn up(&mut self, token: &str, arguments: &str) -> Result<ShellOutput, Error> {
-        let (token, name) = (quote(token), self.shell.name.clone());
-        let up = format!(
-            "{} up {arguments} {} -o {}",
-            quote(&self.delivery.path),
-            self.args.up_options(),
-            self.out.format_name()
-        );
-        let command = match self.delivery.machine.has_systemd {
-            true => format!("echo {token} | {up}"),
-            // `up` becomes the agent, and has to outlive the connection.
-            false => format!(
-                "dir=$(mktemp -d {LOG}.XXXXXX) || exit; trap 'rm -r $dir' EXIT; echo {token} | setsid {up} >$dir/out 2>$dir/log & \
-                 stays() {{ grep -qs {} $dir/log; }}; while kill -0 $! 2>/dev/null && ! stays; do sleep 1; done; \
-                 cat $dir/out; cat $dir/log >&2; if stays; then mv $dir/log {LOG}; ! grep -q '^error: ' {LOG} || exit 7; else wait $!; fi",
-                quote(IN_FOREGROUND)
-            ),
+        let token = quote(token);
+        let program = quote(&self.delivery.path);
+        let up = format!("{program} up {arguments} {} -o {}", self.args.up_options(), self.out.format_name());
+
+        let command = if self.delivery.machine.has_systemd {
+            // `echo` is part of the shell, so the token is in no command line.
+            format!("echo {token} | {up}")
+        } else {
+            script_command(UP_WITHOUT_SYSTEMD, &format!("{token} {LOG} {} {up}", quote(IN_FOREGROUND)))
         };
-        self.shell.run_with(&command, &mut |line| match line.strip_prefix("note: ") {
-            Some(IN_FOREGROUND) => output::note(&format!(
-                "{name} has no systemd, so its agent logs to {LOG}; let its init system run `warren agent` at boot"
-            )),
-            Some(note) if !note.starts_with("waiting for a call") => output::note(&format!("on {name}: {note}")),
-            _ => {}
-        })
+        let command = format!("export {}=1; {command}", ErrorCode::VARIABLE);
+
+        let machine = self.shell.name.clone();
+        self.shell.run_with(&command, &mut |line| pass_on_note(&machine, line))
     }
 
     /// Checks in this host's own view that the machine has this limit, because its report may be false.
@@ -411,12 +404,26 @@ impl Addition<'_> {
     }
 }
 
+/// Shows a line from the standard error of the machine's `warren up`, if it is a note for the user.
+fn pass_on_note(machine: &str, line: &str) {
+    let Some(note) = line.strip_prefix("note: ") else { return };
+    if note == IN_FOREGROUND {
+        output::note(&format!(
+            "{machine} has no systemd, so its agent logs to {LOG}; let its init system run `warren agent` at boot"
+        ));
+    } else if !note.starts_with("waiting for a call") {
+        output::note(&format!("on {machine}: {note}"));
+    }
+}
+
 /// Whether `warren up` has failed because it has not reached the region.
 fn found_no_way(report: &ShellOutput) -> bool {
-    let signs =
-        ["no host answers at", "the token has no address", "is not in the token's region", "has not called"];
-    report
-        .stderr
-        .iter()
-        .any(|line| line.starts_with("error: ") && signs.iter().any(|sign| line.contains(sign)))
+    for line in &report.stderr {
+        let has_old_words =
+            line.starts_with("error: ") && NO_WAY_IN_0_5.iter().any(|words| line.contains(words));
+        if line == ErrorCode::NoWay.line() || has_old_words {
+            return true;
+        }
+    }
+    false
 }
