@@ -155,7 +155,7 @@ pub fn usage(config: &Config) -> Vec<String> {
 /// Removes the agent's entries from the plugin lists. An entry without its plugin would keep containers from starting.
 pub fn remove_entries(config: &Config) -> std::io::Result<()> {
     if config.nomad.enabled {
-        nomad::set_stamp(&config.nomad, false)?;
+        nomad::remove_stamp(&config.nomad)?;
     }
     let dirs = config
         .kubernetes

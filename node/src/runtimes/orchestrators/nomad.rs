@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-pub use self::modes::set_stamp;
+pub use self::modes::remove_stamp;
 use super::http::{ApiAccess, ApiConnection, read_text};
 use super::placements::{self, PlacementReport};
 use crate::api::ApiState;
@@ -25,10 +25,9 @@ const RULES_INTERVAL: Duration = Duration::from_secs(15);
 /// Never returns.
 pub async fn follow(api: ApiState) {
     let (report_tx, report_rx) = watch::channel(PlacementReport::default());
-    let node = watch::Sender::new(None);
     tokio::join!(
-        client::follow(&api, &report_tx, &node),
-        modes::keep(&api, node.subscribe()),
+        client::follow(&api, &report_tx),
+        modes::keep(&api),
         keep_rules(&api),
         placements::follow(&api, |id| matches!(id, PlacementId::Allocation(_)), report_rx)
     );

@@ -43,18 +43,15 @@ struct CheckResults {
     error: Option<String>,
 }
 
-/// Keeps `report` and Nomad's description of the `node` current. Never returns.
-pub(super) async fn follow(
-    api: &ApiState,
-    report: &watch::Sender<PlacementReport>,
-    node: &watch::Sender<Option<Value>>,
-) {
+/// Keeps `report` current. Never returns.
+pub(super) async fn follow(api: &ApiState, report: &watch::Sender<PlacementReport>) {
     let config = &api.config.nomad;
     let (list_tx, list_rx) = watch::channel(AllocationList::Awaited);
+    let (node_tx, node_rx) = watch::channel(None);
     tokio::join!(
         follow_list(config, &list_tx),
-        follow_node(config, node),
-        follow_checks(api, list_rx, node.subscribe(), report)
+        follow_node(config, &node_tx),
+        follow_checks(api, list_rx, node_rx, report)
     );
 }
 

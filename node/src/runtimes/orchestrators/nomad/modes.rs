@@ -5,12 +5,11 @@ use std::{fs, io};
 
 use blake2::{Blake2s256, Digest as _};
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::outside;
-use super::reload::NomadReloads;
+use super::reload::{NomadReloads, load_marker};
 use crate::agent::TICK;
 use crate::api::ApiState;
 use crate::config::{Config, Nomad};
@@ -18,13 +17,15 @@ use crate::finding::Finding;
 use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
 use crate::runtimes::orchestrators::cni_lists::{self, PluginList};
 use crate::store::write_whole;
+use crate::text::shell_word;
 
 const STAMP: &str = "warren-networks";
+const STAMP_HEAD: &str =
+    "#!/bin/sh\n# Written by the warren agent. It tells Nomad's scheduler that the networks have changed.\n";
 
-/// Keeps the lists current, and has Nomad read them. `nodes` are Nomad's descriptions of this client.
-pub(super) async fn keep(api: &ApiState, mut nodes: watch::Receiver<Option<Value>>) {
+/// Keeps the lists current, and has Nomad read them.
+pub(super) async fn keep(api: &ApiState) {
     let slot = api.agent.findings.slot();
-    let stamp = api.config.nomad.cni_bin_dir.join(STAMP);
     let mut reloads = NomadReloads::default();
 
     loop {
@@ -36,12 +37,6 @@ pub(super) async fn keep(api: &ApiState, mut nodes: watch::Receiver<Option<Value
 
         if has_changed {
             reloads.note_new_modes();
-        }
-        if nodes.has_changed().unwrap_or(false)
-            && let Some(node) = &*nodes.borrow_and_update()
-        {
-            let version = node["Attributes"][format!("plugins.cni.version.{STAMP}")].as_str();
-            reloads.note_reported_stamp(version.unwrap_or_default(), &stamp);
         }
         if reloads.is_waiting() && super::connect(&api.config.nomad).await.is_ok() {
             reloads.note_api_answers();
@@ -104,29 +99,41 @@ fn write(config: &Config, wanted: &WantedNetworks) -> (bool, Vec<Finding>) {
             Err(error) => findings.push(wrong_network(name, error.to_string(), "Check nomad.cni_config_dir")),
         }
     }
-    match set_stamp(&config.nomad, true) {
+    match write_stamp(config) {
         Ok(is_new) => has_changed |= is_new,
         Err(error) => findings.push(wrong_network(STAMP, error.to_string(), "Check nomad.cni_bin_dir")),
     }
     (has_changed, findings)
 }
 
-/// Writes or removes a script whose "version" follows the modes. Nomad makes an attribute of that. Its scheduler takes clients
-/// with the same attributes to be alike, so a job that was submitted a moment before its mode appeared would wait for ever.
-pub fn set_stamp(config: &Nomad, exists: bool) -> io::Result<bool> {
-    const HEAD: &str = "#!/bin/sh\n# Written by the warren agent. It tells Nomad's scheduler that the \
-        networks have changed.\n";
-    let (path, hash) =
-        (config.cni_bin_dir.join(STAMP), Blake2s256::digest(format!("{:?}", networks(config))));
-    let (old, new) =
-        (fs::read(&path).ok(), exists.then(|| format!("{HEAD}echo v1.0.0-x{hash:.12x}\n").into_bytes()));
-    if old == new || old.is_some_and(|old| !old.starts_with(HEAD.as_bytes())) {
+/// Writes a script whose "version" follows the modes. Nomad makes an attribute of that. Its scheduler takes clients with the
+/// same attributes to be alike, so a job that was submitted a moment before its mode appeared would wait for ever. Returns
+/// whether the version has changed.
+fn write_stamp(config: &Config) -> io::Result<bool> {
+    let hash = Blake2s256::digest(format!("{:?}", networks(&config.nomad)));
+    let version = format!("echo v1.0.0-x{hash:.12x}\n");
+    let marker = load_marker(config);
+    let script =
+        format!("{STAMP_HEAD}{{ echo >{}; }} 2>/dev/null\n{version}", shell_word(&marker.to_string_lossy()));
+
+    let path = config.nomad.cni_bin_dir.join(STAMP);
+    let old = fs::read(&path).ok();
+    if old.as_ref().is_some_and(|old| old == script.as_bytes() || !old.starts_with(STAMP_HEAD.as_bytes())) {
         return Ok(false);
     }
-    let written = new.map_or_else(|| fs::remove_file(&path), |new| write_whole(&path, &new, 0o755, true));
-    written
-        .map(|()| true)
-        .map_err(|error| io::Error::other(format!("cannot write {}: {error}", path.display())))
+    write_whole(&path, script.as_bytes(), 0o755, true)
+        .map_err(|error| io::Error::other(format!("cannot write {}: {error}", path.display())))?;
+    Ok(old.is_none_or(|old| !old.ends_with(version.as_bytes())))
+}
+
+/// Removes the script of [`write_stamp`].
+pub fn remove_stamp(config: &Nomad) -> io::Result<()> {
+    let path = config.cni_bin_dir.join(STAMP);
+    if !fs::read(&path).is_ok_and(|script| script.starts_with(STAMP_HEAD.as_bytes())) {
+        return Ok(());
+    }
+    fs::remove_file(&path)
+        .map_err(|error| io::Error::other(format!("cannot remove {}: {error}", path.display())))
 }
 
 /// The private network of each mode, whoever wrote its list.

@@ -18,8 +18,6 @@ use crate::runtimes::processes::{self, HostProcess};
 
 /// How long Nomad may take to start, if its API cannot tell.
 const START: Duration = Duration::from_secs(120);
-/// How long a reload may take to show in the node's attributes.
-const ATTRIBUTE_LAG: Duration = Duration::from_secs(20);
 /// The keys that name the files of TLS.
 const TLS_KEYS: [&str; 3] = ["ca_file", "cert_file", "key_file"];
 
@@ -30,94 +28,82 @@ pub(super) fn agents() -> Vec<HostProcess> {
     agents
 }
 
-#[derive(Default)]
-pub(super) struct NomadReloads {
-    /// The processes that may have read older modes, each with the earliest time at which to reload it.
-    outdated: BTreeMap<i32, Instant>,
-    /// The stamp that Nomad has last reported.
-    reported: Option<ReportedStamp>,
-    /// Nomad has loaded its configuration at this time or later.
-    reloaded_after: Option<SystemTime>,
+/// The file that warren's script among the CNI plugins writes. Nomad runs that script when it starts or reloads.
+pub(super) fn load_marker(config: &Config) -> PathBuf {
+    config.socket().with_file_name("nomad-loaded")
 }
 
-struct ReportedStamp {
-    version: String,
-    at: SystemTime,
+/// The processes that may have read older modes, by pid.
+#[derive(Default)]
+pub(super) struct NomadReloads(BTreeMap<i32, PendingReload>);
+
+struct PendingReload {
+    not_before: Instant,
+    modes_written: SystemTime,
 }
 
 impl NomadReloads {
     pub(super) fn note_new_modes(&mut self) {
+        let modes_written = SystemTime::now();
         for agent in agents() {
-            self.outdated.entry(agent.pid).or_insert(Instant::now() + START);
+            let pending = PendingReload { not_before: Instant::now() + START, modes_written };
+            self.0.entry(agent.pid).or_insert(pending).modes_written = modes_written;
         }
     }
 
     pub(super) fn is_waiting(&self) -> bool {
-        !self.outdated.is_empty()
+        !self.0.is_empty()
     }
 
     /// SIGHUP kills a Nomad that is still starting. It serves its API just before it handles signals.
     pub(super) fn note_api_answers(&mut self) {
-        for at in self.outdated.values_mut() {
-            *at = (*at).min(Instant::now() + 2 * TICK);
-        }
-    }
-
-    /// Takes the version of the file `stamp` from the node's attributes. A new version shows that Nomad has reloaded.
-    pub(super) fn note_reported_stamp(&mut self, version: &str, stamp: &Path) {
-        let current = ReportedStamp { version: version.to_owned(), at: SystemTime::now() };
-        let Some(before) = self.reported.replace(current).filter(|before| before.version != version) else {
-            return;
-        };
-
-        self.reloaded_after = self.reloaded_after.max(Some(before.at - ATTRIBUTE_LAG));
-        if !version.is_empty() && fs::read_to_string(stamp).is_ok_and(|script| script.contains(version)) {
-            self.reloaded_after = self.reloaded_after.max(changed_at(stamp));
-            self.outdated.clear();
+        for pending in self.0.values_mut() {
+            pending.not_before = pending.not_before.min(Instant::now() + 2 * TICK);
         }
     }
 
     /// Reloads the processes that are due. Returns a finding for each that the operator has to reload.
     pub(super) fn reload(&mut self, config: &Config) -> Vec<Finding> {
-        if self.outdated.is_empty() {
+        if self.0.is_empty() {
             return Vec::new();
         }
         let agents = agents();
-        self.outdated.retain(|pid, _| agents.iter().any(|agent| agent.pid == *pid));
+        self.0.retain(|pid, _| agents.iter().any(|agent| agent.pid == *pid));
+        let last_load = changed_at(&load_marker(config));
 
         let mut findings = Vec::new();
         for agent in &agents {
-            if self.outdated.get(&agent.pid).is_none_or(|at| *at > Instant::now()) {
+            let Some(pending) = self.0.get(&agent.pid).filter(|pending| pending.not_before <= Instant::now())
+            else {
                 continue;
-            }
-            match self.try_reload(agent, config) {
-                Ok(()) => _ = self.outdated.remove(&agent.pid),
-                Err(error) => {
-                    let what = format!(
-                        "Nomad does not know the current networks, and warren does not reload it: {error:#}"
-                    );
-                    let fix =
-                        "check Nomad's configuration and certificates, and then reload or restart Nomad";
-                    findings.push(
-                        Finding::warning("nomad-reload-needed", &config.host, what, fix).with_semicolon(),
-                    );
-                }
+            };
+            let has_operator_reloaded = last_load.is_some_and(|at| at > pending.modes_written);
+
+            match try_reload(agent, last_load, config) {
+                Err(error) if !has_operator_reloaded => findings.push(reload_needed(config, &error)),
+                Ok(()) | Err(_) => _ = self.0.remove(&agent.pid),
             }
         }
         findings
     }
+}
 
-    fn try_reload(&self, agent: &HostProcess, config: &Config) -> anyhow::Result<()> {
-        ensure!(config.nomad.reload, "nomad.reload is off");
-        let started = agent.started_at().context("cannot tell when it has started")?;
-        let loaded_at = self.reloaded_after.map_or(started, |reloaded| reloaded.max(started));
-        let directory = agent.working_directory().context("cannot read its working directory")?;
-        check_unchanged(&agent.arguments, &directory, loaded_at)?;
+fn reload_needed(config: &Config, error: &anyhow::Error) -> Finding {
+    let what = format!("Nomad does not know the current networks, and warren does not reload it: {error:#}");
+    let fix = "check Nomad's configuration and certificates, and then reload or restart Nomad";
+    Finding::warning("nomad-reload-needed", &config.host, what, fix).with_semicolon()
+}
 
-        tracing::info!(pid = agent.pid, "reloading Nomad, because its networks have changed");
-        let pid = Pid::from_raw(agent.pid).context("its pid is invalid")?;
-        kill_process(pid, Signal::HUP).context("cannot send it SIGHUP")
-    }
+fn try_reload(agent: &HostProcess, last_load: Option<SystemTime>, config: &Config) -> anyhow::Result<()> {
+    ensure!(config.nomad.reload, "nomad.reload is off");
+    let started = agent.started_at().context("cannot tell when it has started")?;
+    let loaded_at = last_load.map_or(started, |at| at.max(started));
+    let directory = agent.working_directory().context("cannot read its working directory")?;
+    check_unchanged(&agent.arguments, &directory, loaded_at)?;
+
+    tracing::info!(pid = agent.pid, "reloading Nomad, because its networks have changed");
+    let pid = Pid::from_raw(agent.pid).context("its pid is invalid")?;
+    kill_process(pid, Signal::HUP).context("cannot send it SIGHUP")
 }
 
 /// Fails if a Nomad with these arguments would not load what it has loaded before.
