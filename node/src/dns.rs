@@ -119,7 +119,8 @@ struct Visible {
     forward: bool,
     project: Option<Name>,
     namespace: Option<String>,
-    /// Short names that do not resolve to the members of other projects or namespaces.
+    namespace_names: BTreeSet<Name>,
+    /// Short names that do not resolve to other projects' members.
     hidden: BTreeSet<Name>,
     stable: StableScope,
 }
@@ -131,6 +132,7 @@ impl Visible {
             forward: true,
             project: None,
             namespace: None,
+            namespace_names: BTreeSet::new(),
             hidden: BTreeSet::new(),
             stable: StableScope::default(),
         };
@@ -144,7 +146,7 @@ impl Visible {
         self.namespace = self.namespace.take().or_else(|| entry.namespace().map(str::to_owned));
         self.forward &= entry.claim.forwards();
         self.hidden.extend(dns.hidden.for_member(entry));
-        self.hidden.extend(dns.namespaces.for_member(entry));
+        self.namespace_names.extend(dns.namespaces.for_member(entry));
         self.stable.add(entry, &dns.reachable);
     }
 }
@@ -391,7 +393,7 @@ impl DnsService {
             .stable
             .apply(scope(&self.dns, zones, self.is_synced, visible.forward))
             .in_project(visible.project.as_ref().map(Name::as_str))
-            .in_namespace(visible.namespace.as_deref())
+            .in_namespace(visible.namespace.as_deref(), visible.namespace_names.iter().map(Name::as_str))
             .hiding(visible.hidden.iter().map(Name::as_str))
     }
 }

@@ -35,6 +35,8 @@ pub struct Scope {
     project_prefix: Option<Vec<u8>>,
     /// The namespace of a pod or an allocation, if its apps have it in their names.
     namespace: Option<String>,
+    /// The names of that namespace's apps, with or without members.
+    namespace_names: BTreeSet<Vec<u8>>,
     hidden: BTreeSet<Vec<u8>>,
     /// By network id.
     stable: BTreeMap<String, Arc<StableZone>>,
@@ -63,6 +65,7 @@ impl Scope {
             forward,
             project_prefix: None,
             namespace: None,
+            namespace_names: BTreeSet::new(),
             hidden: BTreeSet::new(),
             stable: BTreeMap::new(),
             own: BTreeSet::new(),
@@ -85,13 +88,19 @@ impl Scope {
         Scope { project_prefix: project.map(project_prefix), ..self }
     }
 
-    /// Sets the container's namespace. In `staging`, the short name `db` means the app `db--staging` if that exists.
+    /// Sets the container's namespace. In `staging`, the short name `db` means the app `db--staging` if that has members, or
+    /// is among the `known` names.
     #[must_use]
-    pub fn in_namespace(self, namespace: Option<&str>) -> Scope {
-        Scope { namespace: namespace.map(str::to_owned), ..self }
+    pub fn in_namespace<'n>(
+        self,
+        namespace: Option<&str>,
+        known: impl IntoIterator<Item = &'n str>,
+    ) -> Scope {
+        let namespace_names = known.into_iter().map(|name| name.as_bytes().to_vec()).collect();
+        Scope { namespace: namespace.map(str::to_owned), namespace_names, ..self }
     }
 
-    /// Sets the short names that must not resolve to members outside the container's project or namespace.
+    /// Sets the short names that must not resolve to members outside the container's project.
     #[must_use]
     pub fn hiding<'n>(self, names: impl IntoIterator<Item = &'n str>) -> Scope {
         Scope { hidden: names.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
@@ -202,7 +211,7 @@ impl Scope {
             if let Some(found) = self.app_lookup(&[], &own_label, &is_searched) {
                 return Some(found);
             }
-            if self.hidden.contains(&own_label[1..]) {
+            if self.namespace_names.contains(&own_label[1..]) {
                 return Some(missing);
             }
         }

@@ -162,15 +162,16 @@ fn a_namespace_finds_its_own_app_first() {
     let production = named("store", "web", 1);
     let both = [production.clone(), named("store--staging", "web", 2)];
     let zones = &mut [network("pn-1", Some("shop"), &both)];
-    let staging = scope_of(zones).in_namespace(Some("staging"));
+    let staging = scope_of(zones).in_namespace(Some("staging"), ["store--staging"]);
     assert_eq!(ask_in(&staging, "store", rtype::A), SECOND);
+    assert_eq!(ask_in(&staging, "store--staging", rtype::A), SECOND);
     assert_eq!(ask_in(&staging, "store.shop.internal", rtype::A), FIRST);
     assert_eq!(ask(zones, "store", rtype::A), FIRST);
 
     let zones = &mut [network("pn-1", Some("shop"), &[production])];
-    let without_own = scope_of(zones).in_namespace(Some("staging"));
+    let without_own = scope_of(zones).in_namespace(Some("staging"), []);
     assert_eq!(ask_in(&without_own, "store", rtype::A), FIRST);
-    let restarting = without_own.hiding(["store--staging"]);
+    let restarting = without_own.in_namespace(Some("staging"), ["store--staging"]);
     assert!(ask_in(&restarting, "store", rtype::A).starts_with("3 aa"));
 }
 

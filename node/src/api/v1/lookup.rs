@@ -77,12 +77,15 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let hidden = crate::host::projection::HiddenNames::of(&state.view, &state.journal);
     let mut hidden_names = Vec::new();
     let mut namespace = None;
+    let mut namespace_names = Vec::new();
     for entry in state.journal.live().filter(|e| asker.is_some() && is_asker(e)) {
         hidden_names.extend(hidden.for_member(entry));
-        hidden_names.extend(state.namespaces.for_member(entry));
+        namespace_names.extend(state.namespaces.for_member(entry));
         namespace = namespace.or(entry.namespace());
     }
-    let scope = scope.in_namespace(namespace).hiding(hidden_names.iter().map(|name| name.as_str()));
+    let scope = scope
+        .in_namespace(namespace, namespace_names.iter().map(|name| name.as_str()))
+        .hiding(hidden_names.iter().map(|name| name.as_str()));
     let mut stable = StableScope::default();
     state.journal.live().filter(is_asker).for_each(|entry| stable.add(entry, &state.stable));
     let scope = if asker.is_some() { stable } else { stable.anonymous() }.apply(scope);
