@@ -108,15 +108,16 @@ fn try_reload(agent: &HostProcess, last_load: Option<SystemTime>, config: &Confi
 
 /// Fails if a Nomad with these arguments would not load what it has loaded before.
 fn check_unchanged(arguments: &[String], directory: &Path, loaded_at: SystemTime) -> anyhow::Result<()> {
-    for path in configuration_paths(arguments, directory) {
-        let is_unchanged = changed_at(&path).is_some_and(|changed| changed <= loaded_at);
-        ensure!(is_unchanged, "{} has changed since Nomad last loaded it", path.display());
-
+    let mut paths = configuration_paths(arguments, directory);
+    for path in paths.clone() {
         // This is empty for a directory.
         let text = fs::read_to_string(&path).unwrap_or_default();
-        for file in tls_files(&text) {
-            ensure!(directory.join(file).exists(), "{} names {file:.200}, which is missing", path.display());
-        }
+        paths.extend(tls_files(&text).into_iter().map(|file| directory.join(file)));
+    }
+
+    for path in paths {
+        let changed = changed_at(&path).with_context(|| format!("{} is missing", path.display()))?;
+        ensure!(changed <= loaded_at, "{} has changed since Nomad last loaded it", path.display());
     }
     Ok(())
 }
@@ -184,7 +185,7 @@ mod tests {
         assert!(changed.to_string().contains("tls.hcl has changed"), "{changed}");
 
         let incomplete = check_unchanged(&arguments, dir.path(), after).unwrap_err();
-        assert!(incomplete.to_string().contains("cert.pem, which is missing"), "{incomplete}");
+        assert!(incomplete.to_string().contains("cert.pem is missing"), "{incomplete}");
 
         fs::write(dir.path().join("cert.pem"), "").unwrap();
         check_unchanged(&arguments, dir.path(), after).unwrap();
