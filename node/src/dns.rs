@@ -106,6 +106,7 @@ pub struct DnsService {
 
 struct ServedContainer {
     visible: Visible,
+    has_resolv_conf: bool,
     scope: watch::Sender<Arc<Scope>>,
     // Dropped when the container leaves its last network, because an open socket keeps its namespace alive.
     _listener: Option<Listener>,
@@ -279,7 +280,11 @@ impl DnsService {
             Error::new(ErrorKind::Failed, format!("cannot serve DNS in the container: {error}"))
         })?;
         let forward = visible.forward;
-        self.containers.insert(entry.netns.cookie, ServedContainer { visible, scope, _listener: listener });
+        let has_resolv_conf = entry.resolv_conf.is_some();
+        self.containers.insert(
+            entry.netns.cookie,
+            ServedContainer { visible, has_resolv_conf, scope, _listener: listener },
+        );
         if entry.endpoint.is_some() || self.sockets.has_docker_resolver(&entry.netns) {
             self.redirect(entry, &entry.netns, forward);
         }
@@ -348,6 +353,11 @@ impl DnsService {
             self.resolv_confs.set_order(cookie, self.server_order(visible.forward));
             if let Some(redirect) = self.redirects.get(&cookie) {
                 redirect.set_forwarding(self.dns.forward && visible.forward);
+            }
+            // The resolv.conf of a recovered pod is found only later.
+            let lacks_file = self.containers.get(&cookie).is_some_and(|container| !container.has_resolv_conf);
+            if lacks_file && entry.placement.is_some() && entry.resolv_conf.is_some() {
+                self.containers.remove(&cookie);
             }
             if !self.containers.contains_key(&cookie) {
                 if entry.state == MemberState::Ready

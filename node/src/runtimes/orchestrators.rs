@@ -6,3 +6,4 @@ pub(super) mod http;
 pub mod kubernetes;
 pub mod nomad;
 mod placements;
+pub(super) mod sandbox;

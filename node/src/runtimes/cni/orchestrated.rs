@@ -15,6 +15,7 @@ use crate::host::model::PlacementId;
 use crate::members::attach::AttachOptions;
 use crate::runtimes::orchestrators::kubernetes::{self, pod};
 use crate::runtimes::orchestrators::nomad::outside::OutsideLink;
+use crate::runtimes::orchestrators::sandbox;
 use crate::text::placement_names::alias;
 
 impl Invocation {
@@ -185,12 +186,8 @@ struct SandboxDirectory(PathBuf);
 
 impl SandboxDirectory {
     fn create(id: &str) -> Option<SandboxDirectory> {
-        // containerd has started this process, and keeps a database open in its root directory.
-        let open = fs::read_dir(format!("/proc/{}/fd", std::os::unix::process::parent_id())).ok()?.flatten();
-        let database = open
-            .filter_map(|fd| fs::read_link(fd.path()).ok())
-            .find(|path| path.ends_with("io.containerd.metadata.v1.bolt/meta.db"))?;
-        let dir = database.ancestors().nth(2)?.join("io.containerd.grpc.v1.cri/sandboxes").join(id);
+        // containerd has started this process.
+        let dir = sandbox::directory(std::os::unix::process::parent_id(), id)?;
         fs::create_dir_all(&dir).ok().map(|()| SandboxDirectory(dir))
     }
 }

@@ -8,11 +8,13 @@ use std::sync::Arc;
 
 use gossip::id::MemberId;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use self::findings::LastingFindings;
 pub(super) use self::report::{Placement, PlacementReport, PlacementState};
 use self::tracker::PlacementTracker;
+use super::sandbox;
 use crate::agent::{AgentState, Handle, TICK};
 use crate::api::ApiState;
 use crate::host::model::{Entry, Journal, PlacementId};
@@ -78,9 +80,18 @@ async fn adopt(handle: &Handle, entry: &Entry, id: &PlacementId, placement: &Pla
     tracing::info!(member = %entry.member, "the member follows {} again", placement.name);
     let id = id.clone();
     let container = placement.container.clone();
+
+    // Without the name servers in that file, the cluster's names would not resolve.
+    let mut resolv_conf = entry.resolv_conf.clone();
+    if resolv_conf.is_none() && matches!(id, PlacementId::Pod(_)) {
+        let inode = entry.inode;
+        resolv_conf = spawn_blocking(move || sandbox::resolv_conf(inode)).await.ok().flatten();
+    }
+
     change(handle, &entry.member, move |entry| {
         entry.placement = Some(id);
         entry.container = container;
+        entry.resolv_conf = resolv_conf;
     })
     .await;
 }
