@@ -213,6 +213,66 @@ fn drain_waits_only_for_used_ports_and_only_as_long_as_asked() {
 }
 
 #[test]
+fn a_slow_replica_beside_a_serving_one_does_not_use_up_a_drain() {
+    let lab = Lab::new("deploys-slow");
+    let [a] = &region(&lab, ["a"], "--balance on");
+    let _apps = ["old", "other"].map(|name| App::start(a, name, "api", ""));
+    let slow = a.container("slow");
+    slow.join("shop", "api", "web");
+
+    let drained = warren(a, "drain --timeout 20 old");
+    assert_eq!(drained.ok().stderr, "");
+    prints(a, "ps -o wide", "starting: it does not listen yet");
+}
+
+#[test]
+fn the_last_answers_have_time_after_the_wait_for_a_successor() {
+    let lab = Lab::new("deploys-last");
+    let [a] = &region(&lab, ["a"], "--balance on");
+    let client = App::start(a, "client", "client", "").container;
+    let old = a.container("old");
+    let listener = old.netns().enter(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
+    old.join("shop", "api", "web");
+    let api = stable(&client, "api");
+    let mut request = client.netns().enter(|| TcpStream::connect((api, PORT))).unwrap();
+    request.write_all(b"request").unwrap();
+    let silent = a.container("silent");
+    silent.join("shop", "api", "web");
+
+    let drained = drain_waits(a, "drain --timeout 8 old", || {
+        eventually(seconds(20), "the wait for the successor is over", || {
+            want(a.members().iter().any(|member| member["readiness"] == "drained"), ())
+        });
+        // The request takes a second longer.
+        pause(seconds(1));
+        drop(listener.accept().unwrap());
+    });
+    assert!(
+        drained.ok().stderr.contains("is still starting") && !drained.stderr.contains("has not answered"),
+        "{drained:?}"
+    );
+}
+
+#[test]
+fn a_drain_that_requires_a_successor_changes_nothing_without_one() {
+    let lab = Lab::new("deploys-required");
+    let [a] = &region(&lab, ["a"], "--balance on");
+    let _old = App::start(a, "old", "api", "");
+    let drain = "drain --require-successor --timeout 1 old";
+    warren(a, drain).refused(7, &["nothing was drained", "no other container"]);
+
+    let new = a.container("new");
+    new.join("shop", "api", "web");
+    warren(a, drain).refused(7, &["nothing was drained", "is still starting"]);
+    assert!(a.members().iter().all(|member| member["leaving"] == false));
+    warren(a, "drain --require-successor").refused(2, &["CONTAINER"]);
+
+    let _server = new.echo(PORT);
+    assert_eq!(warren(a, "drain --require-successor old").ok().stderr, "");
+    prints(a, "explain new old", "(drained: `warren drain` ran for it)");
+}
+
+#[test]
 fn a_drain_outlives_its_caller_until_it_is_undone() {
     let lab = Lab::new("deploys-caller");
     let [a] = &region(&lab, ["a"], "");

@@ -280,3 +280,31 @@ fn a_connection_ends_when_its_address_is_released_but_not_in_a_partition() {
         assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
     }
 }
+
+/// The guide lists this difference: the kernel translates a connection's destination only once.
+#[test]
+fn a_gateways_own_dnat_leads_to_a_plain_address_but_not_to_a_stable_one() {
+    let lab = Lab::new("same-dnat");
+    let [a, b] = &region(&lab, ["a", "b"], "--balance on");
+    let api = App::start(b, "one", "api", "");
+    let gateway = App::start(a, "gateway", "gateway", "");
+    let laptop = a.bare_container("laptop");
+    behind(&gateway.container, &laptop);
+
+    let plain = api.attached.address;
+    let stable = stable(&gateway.container, "api");
+    assert_eq!(gateway.container.ask_tcp(stable, PORT).unwrap(), "one");
+    let rules = format!(
+        "add table ip vpn; add chain ip vpn out {{ type nat hook postrouting priority 100; }}; \
+         add rule ip vpn out oifname wg0 masquerade; add chain ip vpn in {{ type nat hook prerouting priority -100; }}; \
+         add rule ip vpn in tcp dport 1 dnat to {plain}:{PORT}; add rule ip vpn in tcp dport 2 dnat to {stable}:{PORT}"
+    );
+    assert!(gateway.container.netns().command("nft").arg(rules).status().unwrap().success());
+
+    for (port, is_reached) in [(1, true), (2, false)] {
+        let published = ([192, 168, 77, 1], port).into();
+        let connection =
+            laptop.netns().enter(|| TcpStream::connect_timeout(&published, patience(seconds(2))));
+        assert_eq!(connection.is_ok(), is_reached, "port {port}");
+    }
+}
