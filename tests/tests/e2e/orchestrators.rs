@@ -2,7 +2,10 @@
 
 mod cluster;
 mod kubernetes;
+mod kubernetes_subjects;
 mod node;
 mod nomad;
 mod nomad_lab;
+mod nomad_subjects;
+mod subjects;
 mod together;

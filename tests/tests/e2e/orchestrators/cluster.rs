@@ -7,6 +7,7 @@ use super::node::Node;
 pub const GUIDE: &str = include_str!("../../../../docs/guides/kubernetes.md");
 /// The directories of the plugin list and of the plugins.
 pub const USUAL: [&str; 2] = ["/etc/cni/net.d", "/opt/cni/bin"];
+pub const GKE: [&str; 2] = ["/etc/cni/net.d", "/home/kubernetes/bin"];
 pub const K3S: [&str; 2] = ["/var/lib/rancher/k3s/agent/etc/cni/net.d", "/var/lib/rancher/k3s/data/cni"];
 
 const NEW_KEY: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2";
@@ -116,9 +117,10 @@ pub fn start_node(control: &Node, node: &Node, number: u8, [lists, plugins]: [&s
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", "protectKernelDefaults": true,
         "cgroupsPerQOS": false, "enforceNodeAllocatable": [], "failSwapOn": false, "oomScoreAdj": 0,
         "evictionHard": { "nodefs.available": "0%" }, "imageGCHighThresholdPercent": 100,
-        "containerRuntimeEndpoint": "unix:///run/cri.sock", "clusterDNS": ["10.96.0.10"], "clusterDomain": "cluster.local",
+        "staticPodPath": "/root/static", "containerRuntimeEndpoint": "unix:///run/cri.sock", "clusterDNS": ["10.96.0.10"], "clusterDomain": "cluster.local",
         "authentication": { "anonymous": { "enabled": true }, "webhook": { "enabled": false } }, "authorization": { "mode": "AlwaysAllow" },
     });
+    node.sh("mkdir static");
     node.put("/root/kubelet.json", &kubelet.to_string());
     std::fs::copy(control.file("/root/images.tar"), node.file("/root/images.tar")).unwrap();
     start_services(node, number);

@@ -7,8 +7,8 @@ use tests::{Lab, guide, seconds};
 use super::cluster::{self, GUIDE, K3S, USUAL, apply, run_pod};
 use super::node::{self, Node, each, loses_nothing};
 
-const JOIN: &str = "warren.network=shop";
-const LIST: &str = "/etc/cni/net.d/10-cluster.conflist";
+pub const JOIN: &str = "warren.network=shop";
+pub const LIST: &str = "/etc/cni/net.d/10-cluster.conflist";
 const CLUSTER_NAME: &str = "getent hosts kubernetes.default";
 
 fn after_the_guide(lab: &Lab) -> [Node; 3] {
@@ -23,7 +23,7 @@ fn after_the_guide(lab: &Lab) -> [Node; 3] {
 
 /// Waits until a command in a pod of `prod` prints these words.
 #[track_caller]
-fn in_pod(control: &Node, pod: &str, command: &str, words: &str) {
+pub fn in_pod(control: &Node, pod: &str, command: &str, words: &str) {
     control.until(&format!("kubectl exec -n prod {pod} -- {command}"), words);
 }
 
@@ -69,6 +69,7 @@ fn deploys_lose_no_request() {
 fn names_follow_workloads_and_namespaces() {
     let lab = Lab::new("k8s-names");
     let [a, b, _c] = &after_the_guide(&lab);
+    b.sh("warren up --kubernetes shop=prod,staging");
     let set = guide::file(GUIDE, "api.yaml").replace(": api", ": kafka").replace("Deployment", "StatefulSet");
     apply(a, &set);
     run_pod(a, "prod/plain", &[]);

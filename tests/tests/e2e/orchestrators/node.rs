@@ -128,6 +128,19 @@ impl Node {
         });
     }
 
+    /// Waits until `warren status` no longer has a finding.
+    #[track_caller]
+    pub fn stops_reporting(&self, code: &str) {
+        self.until(&format!("warren status >status; ! grep -F '[{code}]' status"), "");
+    }
+
+    /// How many of 30 requests from the container `db` to an app fail.
+    pub fn failures_of_30(&self, app: &str) -> usize {
+        let requests =
+            format!("for n in {}; do curl -fsm 2 -o /dev/null {app} || echo failed; done", "n ".repeat(30));
+        self.sh(&format!("docker exec db sh -c '{requests}'")).lines().count()
+    }
+
     pub fn put(&self, path: &str, text: &str) {
         let file = self.file(path);
         fs::create_dir_all(file.parent().unwrap()).and_then(|()| fs::write(file, text)).unwrap();

@@ -6,11 +6,11 @@ use tests::{Lab, guide, seconds};
 use super::node::{self, Node, each, loses_nothing};
 use super::nomad_lab::{self, GUIDE, in_task, job};
 
-const DRIVER: &str = "driver = \"docker\"";
-const COUNT: &str = "count = 2";
-const ON_B: &str = "constraint {\n attribute = \"${node.unique.name}\"\n value = \"host-b\"\n}";
+pub const DRIVER: &str = "driver = \"docker\"";
+pub const COUNT: &str = "count = 2";
+pub const ON_B: &str = "constraint {\n attribute = \"${node.unique.name}\"\n value = \"host-b\"\n}";
 
-fn after_the_guide(lab: &Lab) -> [Node; 3] {
+pub fn after_the_guide(lab: &Lab) -> [Node; 3] {
     let nodes = node::boot(lab);
     each(nodes.each_ref(), |node| nomad_lab::install(node, ""));
     node::follow_guide(GUIDE, "api.nomad.hcl", &nodes);
@@ -27,7 +27,7 @@ fn after_the_guide(lab: &Lab) -> [Node; 3] {
 
 /// Submits the guide's job with these edits.
 #[track_caller]
-fn submit(server: &Node, options: &str, edits: &[(&str, &str)]) {
+pub fn submit(server: &Node, options: &str, edits: &[(&str, &str)]) {
     server.put("/root/job.hcl", &job(edits));
     server.sh(&format!("nomad job run {options} job.hcl"));
 }
