@@ -14,7 +14,8 @@ fn root() -> PathBuf {
 /// The text of every document without its code blocks, keyed by repository path.
 fn documents() -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
-    let mut left: Vec<PathBuf> = ROOT_PAGES.iter().chain(&["README.md", "docs"]).map(PathBuf::from).collect();
+    let mut left: Vec<PathBuf> =
+        ROOT_PAGES.iter().chain(&["README.md", "SECURITY.md", "docs"]).map(PathBuf::from).collect();
     while let Some(path) = left.pop() {
         let full = root().join(&path);
         if full.is_dir() {

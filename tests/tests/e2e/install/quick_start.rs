@@ -55,9 +55,9 @@ fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     machine
 }
 
-/// The README's first commands. `region::add::setups` runs the others.
+/// The README's commands.
 fn four_commands() -> Vec<Step> {
-    steps(include_str!("../../../../README.md"))[..4].to_vec()
+    steps(include_str!("../../../../README.md"))
 }
 
 /// Runs the README's commands. Without systemd, `warren up` keeps running in the foreground.

@@ -41,7 +41,6 @@ fn the_readme_and_the_guide_add_a_limited_host_behind_nat() {
     // A replacement needs a lost host. `successors.rs` tests that.
     let page = include_str!("../../../../../docs/guides/hosts.md");
     let guide = steps(&page[..page.find("## Replace a host").unwrap()]);
-    assert!(steps(include_str!("../../../../../README.md"))[4..].iter().all(|step| guide.contains(step)));
     for Step { command, output, .. } in guide {
         let printed = a.run(&command).ok().stdout.clone();
         // The nearest host and its round-trip time vary.
