@@ -12,7 +12,8 @@ use super::{Drain, INTERVAL};
 use crate::host::model::Entry;
 use crate::text::count;
 
-/// The time that this step has even if the wait for a successor has used up the timeout. A shorter timeout shortens it.
+/// The time that this step has even if the wait for a required successor has used up the timeout. A shorter timeout shortens
+/// it. Other drains never take longer than their timeout, because scripts rely on that.
 const OWN_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +51,10 @@ pub(super) async fn wait<K: Kernel>(drain: &Drain<'_, K>, entry: &Entry) -> Opti
     }
     let container = &entry.container;
     let timeout = drain.options.timeout;
-    let deadline = (drain.started + timeout).max(Instant::now() + timeout.min(OWN_TIME));
+    let mut deadline = drain.started + timeout;
+    if drain.options.requires_successor {
+        deadline = deadline.max(Instant::now() + timeout.min(OWN_TIME));
+    }
 
     let mut connections = OpenConnections::default();
     loop {

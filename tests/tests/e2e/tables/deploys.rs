@@ -236,21 +236,19 @@ fn the_last_answers_have_time_after_the_wait_for_a_successor() {
     let api = stable(&client, "api");
     let mut request = client.netns().enter(|| TcpStream::connect((api, PORT))).unwrap();
     request.write_all(b"request").unwrap();
-    let silent = a.container("silent");
-    silent.join("shop", "api", "web");
+    let late = a.container("late");
+    late.join("shop", "api", "web");
 
-    let drained = drain_waits(a, "drain --timeout 8 old", || {
-        eventually(seconds(20), "the wait for the successor is over", || {
-            want(a.members().iter().any(|member| member["readiness"] == "drained"), ())
-        });
-        // The request takes a second longer.
-        pause(seconds(1));
+    let mut _server = None;
+    let drained = drain_waits(a, "drain --require-successor --timeout 12 old", || {
+        pause(seconds(4));
+        _server = Some(late.echo(PORT));
+        prints(a, "ps", "draining");
+        // The request ends after the timeout, but within the last step's own time.
+        pause(seconds(7));
         drop(listener.accept().unwrap());
     });
-    assert!(
-        drained.ok().stderr.contains("is still starting") && !drained.stderr.contains("has not answered"),
-        "{drained:?}"
-    );
+    assert_eq!(drained.ok().stderr, "");
 }
 
 #[test]
