@@ -137,6 +137,25 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     }
 }
 
+#[test]
+fn only_the_writers_of_readiness_use_its_flags() {
+    let allowed = [
+        "node/src/host/projection/readiness.rs",
+        "node/src/host/model/journal.rs",
+        "node/src/members/drain.rs",
+        "node/src/members/reservations.rs",
+        "node/src/runtimes/watch/member.rs",
+    ];
+    let mut files = sources("node");
+    files.retain(|(path, _)| !path.contains("tests") && !allowed.contains(&path.as_str()));
+
+    let found = uses(
+        &files,
+        &["discovery.unhealthy", "discovery.starting", "discovery.stopping", "discovery.drained"],
+    );
+    assert!(found.is_empty(), "match on `Readiness` instead: {found:#?}");
+}
+
 /// The product's files that have one of these marks in their module documentation, without tests and comments.
 fn marked(marks: &[&str]) -> Vec<(String, String)> {
     let mut found = Vec::new();
