@@ -38,10 +38,10 @@ pub struct DrainArgs {
     /// Undo the drain
     #[arg(long)]
     off: bool,
-    /// How long to wait before the containers are drained anyway, from 0 to 45 [default: 30]
+    /// How long to wait for a successor and for requests, from 0 to 45 [default: 30]
     #[arg(long, value_name = "SECONDS", requires = "containers", conflicts_with_all = ["off", "host"])]
     timeout: Option<u64>,
-    /// Drain nothing, and exit with 7, unless a successor is ready within the timeout
+    /// Drain nothing, and exit with 6, unless a successor is ready within the timeout
     #[arg(long, requires = "containers", conflicts_with_all = ["off", "host"])]
     require_successor: bool,
     #[command(flatten)]

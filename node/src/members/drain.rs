@@ -90,6 +90,10 @@ pub(super) async fn drain<K: Kernel>(
         warnings = try_join_all(waits) => warnings?,
     };
 
+    if options.requires_successor {
+        drain.claim_successors().await?;
+    }
+
     let mut drains = Vec::new();
     for (entries, notes) in containers.iter().zip(warnings) {
         drains.push(drain.finish(entries, notes));
@@ -108,17 +112,36 @@ impl<K: Kernel> Drain<'_, K> {
             let Some(obstacle) = obstacle else { continue };
             let container = &entry.container;
             if self.options.requires_successor {
-                let message = format!(
-                    "nothing was drained: after {timeout_s} s, {container} has no ready successor, because {obstacle}"
-                );
-                let hint = format!("keep {container} running, and drain it once a new container is ready");
-                return Err(Error::unavailable(message).hint(hint));
+                return Err(no_successor(entry, &format!("after {timeout_s} s, {obstacle}")));
             }
             warnings.push(format!(
                 "{container} was drained after {timeout_s} s, although {obstacle}; `warren drain --off {container}` undoes that"
             ));
         }
         Ok(warnings)
+    }
+
+    /// Drains all members, and undoes that if one has lost its successors meanwhile. Two replicas that are drained at the same
+    /// time would each count on the other. Once the hosts have confirmed both, at least one sees the other's drain.
+    async fn claim_successors(&self) -> Result<(), Error> {
+        publish(self.handle, &self.leaving, true).await?;
+
+        let view = self.handle.snapshot().view;
+        for entry in &self.leaving {
+            if successors(&view, entry, &self.leaving)
+                .iter()
+                .all(|replica| replica.prospect() != Prospect::Serves)
+            {
+                let mut changed = self.leaving.clone();
+                changed.retain(|entry| !was_drained(entry));
+                publish(self.handle, &changed, false).await?;
+                return Err(no_successor(
+                    entry,
+                    "its last successor was drained or has stopped at the same time",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Stops new connections to one container, and waits for its last answers.
@@ -165,6 +188,22 @@ impl<K: Kernel> Drain<'_, K> {
             None
         }
     }
+}
+
+/// Whether a member was drained before this drain began.
+fn was_drained(entry: &Entry) -> bool {
+    Readiness::reported(&entry.discovery) == Readiness::Drained
+}
+
+fn no_successor(entry: &Entry, reason: &str) -> Error {
+    let container = &entry.container;
+    let hint = if was_drained(entry) {
+        format!("{container} is still drained from before; `warren drain --off {container}` undoes that")
+    } else {
+        format!("keep {container} running, and drain it once a new container is ready")
+    };
+    Error::conflict(format!("nothing was drained, because {container} has no ready successor: {reason}"))
+        .hint(hint)
 }
 
 /// Returns an error once the drain of a leaving member is undone. A drain outlives its caller, so it would otherwise

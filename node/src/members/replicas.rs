@@ -151,7 +151,9 @@ pub(super) fn handover(
     match (obstacle, successors.first()) {
         (Some(obstacle), _) => Handover::Blocked(obstacle),
         (None, Some(replica)) => Handover::NoSuccessor(format!("{} is unhealthy", replica.display_name())),
-        (None, None) => Handover::NoSuccessor("no other container has its name".to_owned()),
+        (None, None) => {
+            Handover::NoSuccessor("its app has no other container of that type that stays".to_owned())
+        }
     }
 }
 

@@ -28,7 +28,7 @@ pub struct DrainRequest {
     /// Default: 30. The drain of a host never waits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u64>,
-    /// Whether to fail with status 503, and drain nothing, if a container has no ready successor at the timeout.
+    /// Whether to fail with status 409, and drain nothing, if a container has no ready successor at the timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_successor: bool,
 }
@@ -91,7 +91,7 @@ pub struct DrainsRequest {
     /// Default: 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u64>,
-    /// Whether to fail with status 503, and drain nothing, if a container has no ready successor at the timeout.
+    /// Whether to fail with status 409, and drain nothing, if a container has no ready successor at the timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_successor: bool,
 }

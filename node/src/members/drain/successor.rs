@@ -9,9 +9,8 @@ use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
 use tokio::time::sleep;
 
-use super::{Drain, INTERVAL};
+use super::{Drain, INTERVAL, was_drained};
 use crate::host::model::Entry;
-use crate::host::projection::Readiness;
 use crate::members::listeners;
 use crate::members::replicas::{self, Handover, Prospect, Replica};
 
@@ -25,7 +24,7 @@ pub(super) async fn wait<K: Kernel>(drain: &Drain<'_, K>, entry: &Entry) -> Opti
     let is_required = drain.options.requires_successor;
     let mut served = listeners::of_member(drain.kernel, entry).await.unwrap_or_default();
     served.retain(|listener| listener.has(entry.address));
-    let has_clients = !served.is_empty() && Readiness::reported(&entry.discovery) != Readiness::Drained;
+    let has_clients = !served.is_empty() && !was_drained(entry);
     if !has_clients && !is_required {
         return None;
     }

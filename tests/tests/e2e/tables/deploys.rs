@@ -257,17 +257,38 @@ fn a_drain_that_requires_a_successor_changes_nothing_without_one() {
     let [a] = &region(&lab, ["a"], "--balance on");
     let _old = App::start(a, "old", "api", "");
     let drain = "drain --require-successor --timeout 1 old";
-    warren(a, drain).refused(7, &["nothing was drained", "no other container"]);
+    warren(a, drain).refused(6, &["nothing was drained", "no other container"]);
 
     let new = a.container("new");
     new.join("shop", "api", "web");
-    warren(a, drain).refused(7, &["nothing was drained", "is still starting"]);
+    warren(a, drain).refused(6, &["nothing was drained", "is still starting"]);
     assert!(a.members().iter().all(|member| member["leaving"] == false));
     warren(a, "drain --require-successor").refused(2, &["CONTAINER"]);
 
     let _server = new.echo(PORT);
     assert_eq!(warren(a, "drain --require-successor old").ok().stderr, "");
     prints(a, "explain new old", "(drained: `warren drain` ran for it)");
+}
+
+#[test]
+fn two_replicas_that_require_a_successor_are_never_both_drained() {
+    let lab = Lab::new("deploys-both");
+    let [a, b] = &region(&lab, ["a", "b"], "--balance on");
+    let _apps = [App::start(a, "api", "api", ""), App::start(b, "api", "api", "")];
+
+    for _ in 0..10 {
+        let codes = std::thread::scope(|scope| {
+            let drains = [a, b]
+                .map(|host| scope.spawn(|| warren(host, "drain --require-successor --timeout 0 api").code));
+            drains.map(|drain| drain.join().unwrap())
+        });
+        assert!(codes.contains(&6), "{codes:?}");
+
+        for (host, code) in [a, b].into_iter().zip(codes) {
+            assert_eq!(warren(host, "ps -o json").rows()[0]["leaving"], code == 0, "{codes:?}");
+            warren(host, "drain --off api").ok();
+        }
+    }
 }
 
 #[test]
