@@ -21,8 +21,6 @@ pub mod members;
 mod metrics;
 pub mod networks;
 pub mod paths;
-#[cfg(test)]
-mod reference_tests;
 mod region;
 pub mod rules;
 mod runtimes;

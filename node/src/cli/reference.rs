@@ -1,5 +1,7 @@
 //! Generates `docs/reference/cli.md` from the command definitions.
 
+mod tests;
+
 use std::fmt::Write as _;
 
 use clap::{Arg, Command, CommandFactory as _};

@@ -17,7 +17,7 @@ use crate::text::count;
 const OWN_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ConnectionKey {
+struct ClientConnection {
     client: SocketAddr,
     port: u16,
 }
@@ -25,13 +25,13 @@ struct ConnectionKey {
 /// The connections from the first check that are still open, and whether each has been unanswered at every check. Later
 /// connections do not count: they come from clients that have the container's own address.
 #[derive(Default)]
-struct OpenConnections(Option<BTreeMap<ConnectionKey, bool>>);
+struct OpenConnections(Option<BTreeMap<ClientConnection, bool>>);
 
 impl OpenConnections {
-    fn update(&mut self, current: Vec<ServedConnection>) -> &BTreeMap<ConnectionKey, bool> {
+    fn update(&mut self, current: Vec<ServedConnection>) -> &BTreeMap<ClientConnection, bool> {
         let mut open = BTreeMap::new();
         for connection in current {
-            let key = ConnectionKey { client: connection.client, port: connection.port };
+            let key = ClientConnection { client: connection.client, port: connection.port };
             let was_unanswered = match &self.0 {
                 Some(before) => before.get(&key).copied(),
                 None => Some(true),
