@@ -13,7 +13,7 @@ const GRANTS: &str = "--kubernetes shop=prod,staging --kubernetes old=prod";
 const K3S_DATA: &str = "/var/lib/rancher/k3s/data";
 
 #[test]
-fn kubernetes_beyond_the_guide() {
+fn other_setups_of_kubernetes_work() {
     let lab = Lab::new("k8s-beyond");
     let nodes = node::boot(&lab);
     let [a, b, c] = &nodes;

@@ -9,7 +9,7 @@ use super::nomad_lab;
 use super::subjects::{check_all, subjects};
 
 #[test]
-fn nomad_beyond_the_guide() {
+fn other_setups_of_nomad_work() {
     let lab = Lab::new("nomad-beyond");
     let nodes = after_the_guide(&lab);
     nodes[0].start_docker();
