@@ -56,8 +56,12 @@ fn text(explanation: &Explanation) -> Vec<Line> {
 fn end(role: &str, end: &PathEnd) -> Vec<String> {
     let container = end.container.as_ref().map(|name| format!(", container {name}")).unwrap_or_default();
     let who = format!("{role:<6}{} on {}, member {}{container}", end.address, end.host, end.member);
-    let readiness = end.readiness.map(|readiness| format!(" ({})", readiness.explained()));
-    vec![who, format!("      {}{}", end.name, readiness.unwrap_or_default())]
+
+    let mut lines = vec![who, format!("      {}", end.name)];
+    if let Some(readiness) = end.readiness {
+        lines.push(format!("      {}", readiness.explained()));
+    }
+    lines
 }
 
 fn line(name: &str, step: &Step, width: usize) -> Line {

@@ -267,7 +267,7 @@ fn a_drain_that_requires_a_successor_changes_nothing_without_one() {
 
     let _server = new.echo(PORT);
     assert_eq!(warren(a, "drain --require-successor old").ok().stderr, "");
-    prints(a, "explain new old", "(drained: `warren drain` ran for it)");
+    prints(a, "explain new old", "drained: `warren drain` ran for it");
 }
 
 #[test]
