@@ -73,7 +73,7 @@ e2e-podman-network: ## warren as a network of Podman, in a Debian 13 root
 
 e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs micromamba [MATCH=::nomad::]
 	@.ci/deps test
-	@THREADS=1 VERBOSE=1 CARGO="$(CARGO)" .ci/orchestrators .ci/tests orchestrators
+	@$(if $(OLD_HOSTS),WARREN_PREVIOUS_BIN=$$(.ci/release)) THREADS=1 VERBOSE=1 CARGO="$(CARGO)" .ci/orchestrators .ci/tests orchestrators
 
 e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; needs root [MATCH=::life::]
 	@.ci/deps test

@@ -59,15 +59,15 @@ pub fn boot<const N: usize>(lab: &Lab) -> [Node; N] {
     // Kubernetes gets the first containerd in PATH.
     let mut runtimes = env::split_paths(&env::var_os("PATH").unwrap()).collect::<Vec<_>>();
     runtimes.retain(|dir| dir.join("containerd").exists());
-    let binds = [
-        (&*process::warren(), "/usr/local/bin/warren"),
-        (&programs, "/lab"),
-        (&image, "/image.tar"),
-        (&runtimes[0], "/runtime"),
-    ];
     let nodes = each(std::array::from_fn(|at| at as u8), |at| {
-        let node =
-            Node(Machine::start(Init::Node, &format!("host-{}", char::from(b'a' + at)), |_| (), &binds));
+        let name = format!("host-{}", char::from(b'a' + at));
+        let binds = [
+            (&*binary_of(&name), "/usr/local/bin/warren"),
+            (&programs, "/lab"),
+            (&image, "/image.tar"),
+            (&runtimes[0], "/runtime"),
+        ];
+        let node = Node(Machine::start(Init::Node, &name, |_| (), &binds));
         node.sh("rm -rf /etc/cni/net.d /opt/cni /usr/lib/cni /etc/resolv.conf; ln -s /lab/nomad \
             /lab/kubectl /usr/local/bin/");
         node.put("/etc/resolv.conf", "nameserver 192.0.2.1\n");
@@ -80,6 +80,14 @@ pub fn boot<const N: usize>(lab: &Lab) -> [Node; N] {
     );
     nodes[0].sh("warren up --region lab && warren network create shop --balance on");
     nodes
+}
+
+/// The hosts in `OLD_HOSTS` run the release in `WARREN_PREVIOUS_BIN`.
+fn binary_of(host: &str) -> PathBuf {
+    if env::var("OLD_HOSTS").is_ok_and(|hosts| hosts.contains(host)) {
+        return env::var_os("WARREN_PREVIOUS_BIN").expect("run `make e2e-orchestrators`").into();
+    }
+    process::warren()
 }
 
 impl Node {
