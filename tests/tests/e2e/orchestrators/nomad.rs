@@ -251,5 +251,7 @@ fn with_acls_and_tls_the_rest_works_until_the_agent_has_access() {
     a.sh(&format!("nomad acl policy apply {admin} warren policy"));
     b.sh(&in_task("rm /tmp/ready"));
     a.serves("api", 0);
+    b.reports("app-unready", "api in shop");
+    b.sh(&in_task("touch /tmp/ready"));
     b.is_well();
 }
