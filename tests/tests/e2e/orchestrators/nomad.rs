@@ -57,7 +57,7 @@ fn the_guide_works() {
 #[test]
 fn deploys_lose_no_request() {
     let lab = Lab::new("nomad-deploys");
-    let [a, _b, c] = &after_the_guide(&lab);
+    let [a, b, c] = &after_the_guide(&lab);
     let (more, updated) = (
         (COUNT, "count = 3\n update { min_healthy_time = \"1s\" }"),
         (DRIVER, "driver = \"docker\"\n env { VERSION = 2 }"),
@@ -77,13 +77,24 @@ fn deploys_lose_no_request() {
         pause(seconds(8));
         submit(a, "", &[more, updated]);
     });
-    loses_nothing("restart", (a.load(), None), || {
-        a.sh(&format!("nomad alloc restart {}", allocation(c)));
-        pause(seconds(5));
+    loses_nothing("drain and restart", (a.load(), None), || {
+        let id = allocation(c);
+        c.sh(&format!("warren drain {id}"));
+        a.sh(&format!("nomad alloc restart {id}"));
+        // The new task answers 503 for 2 s.
+        pause(seconds(1));
+        c.sh(&format!("warren drain --off {id}"));
+        pause(seconds(4));
         a.serves("api", 3);
     });
     loses_nothing("node drain", (a.load(), None), || {
         c.sh("nomad node drain -enable -self -yes");
+        a.serves("api", 3);
+    });
+    // Nomad gives no notice of this, so a connection that nginx accepts as it exits can fail the test.
+    loses_nothing("restart", (a.load(), None), || {
+        a.sh(&format!("nomad alloc restart {}", allocation(b)));
+        pause(seconds(5));
         a.serves("api", 3);
     });
 }
