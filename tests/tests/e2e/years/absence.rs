@@ -96,8 +96,13 @@ fn the_issuer_warns_of_an_expiry_and_readmits_only_its_members() {
         region.cut_power(place);
     }
     region.wait_until_noticed();
-    let other = region.new_machine(1);
-    other.host.restart_agent();
+
+    // Only the region's machines get time to renew their certificates while days pass.
+    let other = region.machines.len();
+    let machine = region.new_machine(other);
+    region.machines.push(machine);
+    region.power_on(other);
+    region.wait_until_noticed();
 
     region.pass_days(65);
     let first = region.host(0);
@@ -120,7 +125,7 @@ fn the_issuer_warns_of_an_expiry_and_readmits_only_its_members() {
     first.shell("warren hosts readmit vps2").refused(6, &["was removed"]);
     first.shell("warren hosts readmit vps3").refused(6, &["has revoked"]);
     first.shell("warren hosts readmit vsp2").refused(4, &["knows no host vsp2"]);
-    other.host.shell("warren hosts readmit home4").refused(6, &["run the command on vps1"]);
+    region.host(other).shell("warren hosts readmit home4").refused(6, &["run the command on vps1"]);
     assert_eq!(get(first, "status")["hosts"], json!({ "alive": 2 }), "nobody is back without the command");
 
     run_repair(&own, &[first]).ok();
