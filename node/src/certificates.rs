@@ -2,6 +2,7 @@
 //! replaced while the agent runs.
 
 pub(crate) mod ca_files;
+pub(crate) mod clocks;
 mod expiry;
 mod findings;
 pub(crate) mod holders;

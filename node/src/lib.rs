@@ -9,7 +9,6 @@ mod api;
 pub mod certificates;
 pub mod cli;
 mod client;
-mod clocks;
 pub mod config;
 pub mod daemon;
 mod diagnosis;

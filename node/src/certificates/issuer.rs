@@ -13,11 +13,11 @@ use gossip::trust::certificate::{CertificateDer, HostCertificate};
 use gossip::{Identity, unix_s};
 
 use super::Certificates;
+use super::clocks::accepted_time_s;
 use super::names::HostNames;
 use super::readmission::{WaitingHosts, readmit};
 use super::renewal::{CertificateRequest, renew_certificate};
 use crate::agent::{Handle, Registry, TICK, interval};
-use crate::clocks::accepted_time_s;
 use crate::error::Error;
 use crate::host::model::{ItemFile, ItemId, OpenInvitation};
 use crate::host::{EventKind, HostState};

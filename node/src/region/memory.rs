@@ -10,7 +10,7 @@ use gossip::{Identity, Liveness, View};
 use tokio::time::Instant;
 
 use crate::agent::{Handle, TICK, interval};
-use crate::clocks::accepted_time_s;
+use crate::certificates::clocks::accepted_time_s;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::AbsentHost;

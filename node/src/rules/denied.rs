@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
-use crate::clocks::accepted_time_s;
+use crate::certificates::clocks::accepted_time_s;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::Entry;

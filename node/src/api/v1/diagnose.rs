@@ -20,7 +20,7 @@ use super::find;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
-use crate::clocks::ReadClock;
+use crate::certificates::clocks::ReadClock;
 use crate::diagnosis::ListDrift;
 use crate::diagnosis::explain::{
     Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, balance_step, check_path,
