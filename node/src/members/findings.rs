@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gossip::Ability;
-use gossip::id::{HostId, NetworkId};
+use gossip::id::{DomainName, HostId, NetworkId};
 use gossip::liveness::Liveness;
 use netplumb::netlink::default_address;
 use netplumb::netns;
@@ -142,7 +142,8 @@ pub(crate) fn ignored_option(subject: &str, text: &str) -> Finding {
 
 /// Names with dots whose domain the network does not list.
 fn unlisted_domains(entry: &Entry, here: &HostId) -> Option<Finding> {
-    let names = entry.discovery.dotted_names.iter().filter(|name| !entry.claim.publishes(name));
+    let names =
+        entry.discovery.dotted_names.iter().filter(|name| has_domain(name) && !entry.claim.publishes(name));
     let (names, domains): (Vec<&str>, BTreeSet<&str>) =
         names.map(|name| (name.as_str(), name.likely_domain())).unzip();
     if names.is_empty() {
@@ -157,6 +158,14 @@ fn unlisted_domains(entry: &Entry, here: &HostId) -> Option<Finding> {
 
     let finding = Finding::warning("domain-unlisted", &entry.container, what, fix);
     Some(finding.repaired_by(here, command).only_if(condition))
+}
+
+/// False for a name that only happens to have dots: an address or a version, or one of Kamal's `HOST-0123456789ab`.
+fn has_domain(name: &DomainName) -> bool {
+    let last_label = name.as_str().rsplit('.').next().unwrap_or_default();
+    let suffix = last_label.rsplit('-').next().unwrap_or_default();
+    let is_random = suffix.len() >= 12 && suffix.chars().all(|c| c.is_ascii_hexdigit());
+    !is_random && !last_label.starts_with(|c: char| c.is_ascii_digit())
 }
 
 /// Names that do not fit into the member's record.
@@ -280,6 +289,21 @@ mod tests {
         status.failed.clear();
         journal.change(&member, |entry| entry.state = MemberState::Ready);
         assert_eq!(stuck_members(&journal, &status, 21_000), []);
+    }
+
+    #[test]
+    fn only_names_in_a_domain_get_the_advice_to_list_it() {
+        let mut entry = entry(1, MemberState::Ready);
+        for (name, is_advised) in [
+            ("kafka1.example.lan", true),
+            ("db.k8s", true),
+            ("192.0.2.1-0123456789ab", false),
+            ("app1.example.com-0123456789ab", false),
+            ("shop-v1.2.3", false),
+        ] {
+            entry.discovery.dotted_names = vec![name.parse().unwrap()];
+            assert_eq!(unlisted_domains(&entry, &"a".parse().unwrap()).is_some(), is_advised, "{name}");
+        }
     }
 
     #[test]
