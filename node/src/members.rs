@@ -27,6 +27,7 @@ mod reservations;
 mod stopping;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;

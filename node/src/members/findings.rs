@@ -10,7 +10,7 @@ use netplumb::netlink::default_address;
 use netplumb::netns;
 
 use super::attach::NEEDS_BRIDGE;
-use super::replicas;
+use super::{replicas, volumes};
 use crate::agent::{AgentState, hosts_of, old_hosts};
 use crate::finding::{Finding, Impact};
 use crate::host::KernelStatus;
@@ -34,6 +34,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) ->
     findings.extend(too_many_stopped_services(state));
     findings.extend(missing_stable_addresses(state, ledger));
     findings.extend(unserved_apps(state, ledger));
+    findings.extend(volumes::split_services(state));
     findings
 }
 

@@ -39,6 +39,9 @@ pub struct Discovery {
     /// Whether its app has a stable address in any network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stable: bool,
+    /// Whether it is a Compose service that writes to a named volume of its host, and is not meant to have one on each host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_volume: bool,
 }
 
 impl Discovery {

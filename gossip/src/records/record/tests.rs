@@ -172,6 +172,7 @@ fn the_longest_member_fits() {
         drained: false,
         plain: false,
         stable: true,
+        has_volume: true,
     };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);

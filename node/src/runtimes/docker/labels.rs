@@ -25,6 +25,9 @@ const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that Compose gives to its containers, but not to the images that it builds.
 const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
 
+/// The label that is `per-host` if a service is meant to have its own volumes on each host.
+const VOLUMES: &str = "warren.volumes";
+
 /// Whether warren reads this label.
 pub(crate) fn is_read(key: &str) -> bool {
     key.starts_with("warren.")
@@ -33,8 +36,15 @@ pub(crate) fn is_read(key: &str) -> bool {
 
 /// Warnings about labels that look like warren's, but are not. The caller must remove the image's labels first.
 pub(crate) fn unknown(container: &str, labels: &RuntimeLabels) -> Vec<String> {
-    let known =
-        ["warren.network", "warren.app", "warren.type", "warren.ordinal", "warren.publish", "warren.balance"];
+    let known = [
+        "warren.network",
+        "warren.app",
+        "warren.type",
+        "warren.ordinal",
+        "warren.publish",
+        "warren.balance",
+        VOLUMES,
+    ];
     let unknown = spelling::unknown("label", labels.keys(), "warren.", &known);
     unknown.into_iter().map(|text| format!("container {container}: {text}")).collect()
 }
@@ -56,6 +66,11 @@ pub(crate) fn own(labels: &RuntimeLabels, of_image: Option<&RuntimeLabels>) -> R
 pub(crate) fn compose_service(labels: &RuntimeLabels) -> Option<(&str, &str)> {
     let is_one_off = labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value == "True");
     (!is_one_off).then_some((labels.get(COMPOSE_PROJECT)?, labels.get(COMPOSE_SERVICE)?))
+}
+
+/// Whether these are the labels of a Compose service whose volumes should exist on one host only.
+pub(crate) fn expects_single_volume(labels: &RuntimeLabels) -> bool {
+    compose_service(labels).is_some() && labels.get(VOLUMES).is_none_or(|value| value != "per-host")
 }
 
 /// The label `warren.balance`, if it is valid.

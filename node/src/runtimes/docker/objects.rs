@@ -116,6 +116,8 @@ pub struct Container {
     pub config: ContainerConfig,
     #[serde(default)]
     network_settings: ContainerNetworks,
+    #[serde(default, deserialize_with = "or_default")]
+    mounts: Vec<ContainerMount>,
 }
 
 impl Container {
@@ -138,6 +140,11 @@ impl Container {
     /// Whether the runtime is meant to start it without being asked.
     pub fn has_restart_policy(&self) -> bool {
         self.host_config.restart_policy["Name"].as_str().is_some_and(|name| !["", "no"].contains(&name))
+    }
+
+    /// Whether it can write to a named volume that is stored on this host.
+    pub fn writes_named_volume(&self) -> bool {
+        self.mounts.iter().any(ContainerMount::is_writable_named_volume)
     }
 
     /// Whether its health check is failing.
@@ -182,6 +189,23 @@ impl Container {
 struct ContainerNetworks {
     #[serde(deserialize_with = "or_default")]
     networks: BTreeMap<String, EndpointSettings>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerMount {
+    name: String,
+    /// Empty unless it is a volume.
+    driver: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
+impl ContainerMount {
+    fn is_writable_named_volume(&self) -> bool {
+        let is_anonymous = self.name.len() == 64 && self.name.chars().all(|c| c.is_ascii_hexdigit());
+        self.driver == "local" && self.is_writable && !is_anonymous
+    }
 }
 
 /// A container's settings for one network.

@@ -31,6 +31,7 @@ pub(super) fn current_spec(
     // With both flags, it would count as pending.
     discovery.starting &= !discovery.unhealthy;
     discovery.stopping = entry.discovery.stopping;
+    discovery.has_volume = container.writes_named_volume() && labels::expects_single_volume(labels);
     let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
         return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
