@@ -44,7 +44,7 @@ impl NetworkAdmin {
         let (written, settings) = (network.clone(), change.clone());
         run_rounds(&self.handle, move |local, attempt| {
             settings.domains(local.resources.ledger.networks.get(written.id(&local.here.region)).as_ref())?;
-            records::create_network(local, written, subnet, ipv6, attempt)
+            records::create_network(local, written, subnet, ipv6, &settings, attempt)
         })
         .await?;
         let saved = self.handle.wait_for_disk(ItemId::Network(network.id(&self.handle.region))).await;

@@ -5,6 +5,7 @@ pub mod cni;
 pub mod docker;
 mod hints;
 pub mod hook;
+pub mod internal;
 pub mod netavark;
 pub mod networks;
 pub mod orchestrators;

@@ -13,6 +13,8 @@ pub enum Ability {
     ConfirmRevocations,
     /// Accepting limited hosts.
     Limits,
+    /// Internal networks.
+    Internal,
 }
 
 impl Ability {
@@ -21,7 +23,13 @@ impl Ability {
             Ability::Rules => Version::new(0, 3, 0),
             Ability::StableApps | Ability::ConfirmRevocations => Version::new(0, 4, 0),
             Ability::Limits => Version::new(0, 5, 0),
+            Ability::Internal => Version::new(0, 7, 0),
         }
+    }
+
+    /// Whether every agent that can have a limit has the ability.
+    pub(super) fn comes_with_limits(self) -> bool {
+        self.first_release() <= Ability::Limits.first_release()
     }
 
     /// Whether an agent of this release has the ability. A release that is not a version counts as a later one.

@@ -167,8 +167,10 @@ impl Host {
 
     /// Whether its agent has an ability.
     pub fn supports(&self, ability: Ability) -> bool {
-        // Only an agent with all of today's abilities can have a limit, whatever version it claims.
-        if self.is_limited() || (ability == Ability::Rules && self.records.host.rules.is_some()) {
+        // A limited host must not hold the region back by claiming an early version.
+        if (self.is_limited() && ability.comes_with_limits())
+            || (ability == Ability::Rules && self.records.host.rules.is_some())
+        {
             return true;
         }
         self.release().is_none_or(|release| ability.is_in_release(release))

@@ -64,6 +64,11 @@ pub fn current() -> io::Result<OwnedFd> {
     Ok(File::open(CURRENT)?.into())
 }
 
+/// The inode of a process's namespace. None if there is no such process.
+pub fn inode_of_process(pid: u32) -> Option<u64> {
+    rustix::fs::stat(format!("/proc/{pid}/ns/net")).ok().map(|file| file.st_ino)
+}
+
 /// SO_NETNS_COOKIE of the calling thread's namespace (Linux 5.14).
 pub fn cookie() -> io::Result<u64> {
     cookie_of(socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::DGRAM, None)?.as_fd())

@@ -109,7 +109,7 @@ fn network_routes() -> ApiRouter<ApiState> {
                 operation(
                     "updateNetwork",
                     "Updates a network that was created on this host or has members here.",
-                    &[NotFound, Unavailable, Failed],
+                    &[NotFound, PermissionDenied, Unavailable, Failed],
                 ),
             )
             .delete_with(

@@ -52,6 +52,9 @@ enum NetworkCommand {
         /// Enforce rules even if that cuts observed traffic
         #[arg(short, long, requires = "rules")]
         yes: bool,
+        /// Give its containers no route to the outside, on every host
+        #[arg(long)]
+        internal: bool,
         /// Publish IPv6 addresses in DNS too; the network's apps must then listen on IPv6
         #[arg(long)]
         ipv6: bool,
@@ -82,6 +85,9 @@ enum NetworkCommand {
         /// Give each app one stable address, which survives deploys
         #[arg(long, group = "settings")]
         balance: Option<Switch>,
+        /// Give its containers no route to the outside, from their next start
+        #[arg(long, group = "settings", num_args = 0..=1, default_missing_value = "on")]
+        internal: Option<Switch>,
         /// How the rules between apps apply; see `warren allow`. Only an issuer can set this
         #[arg(long, value_name = "MODE", group = "settings")]
         rules: Option<RuleMode>,
@@ -123,6 +129,7 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
             balance,
             rules,
             yes,
+            internal,
             ipv6,
             domains,
             ifname_prefix,
@@ -132,6 +139,7 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
                 subnet,
                 forward: forward.map(|on| on == Switch::On),
                 balance: balance.map(|on| on == Switch::On),
+                internal: internal.then_some(true),
                 ipv6: *ipv6,
                 add_domains: domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
@@ -146,6 +154,7 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
             forward,
             requests,
             balance,
+            internal,
             rules,
             yes,
             domains,
@@ -158,6 +167,7 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
                 forward,
                 requests,
                 balance,
+                internal: internal.map(|on| on == Switch::On),
                 add_domains: domains.clone(),
                 remove_domains: remove_domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
@@ -275,6 +285,7 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
         format!("forward    {}", switch(row.forward)),
         format!("requests   {}", switch(row.requests)),
         format!("balance    {}", switch(row.balance)),
+        format!("internal   {}", switch(row.internal)),
         format!("rules      {}", row.rules),
         format!("ipv6       {}", switch(row.ipv6)),
         format!("domains    {}", list(&row.domains)),

@@ -37,6 +37,7 @@ use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
 use crate::runtimes::docker::Plugin;
+use crate::runtimes::internal::RouteCheck;
 use crate::runtimes::orchestrators::{kubernetes, nomad};
 use crate::runtimes::{cdi, cni, networks, watch};
 use crate::store::{DirStore, Store as _};
@@ -251,9 +252,10 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
     tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
     tasks.spawn(api.agent.failures.clone().run());
 
+    let route_check = RouteCheck::start(&api.agent.findings);
     let docker = plugin.as_ref().map(|_| &config.docker.socket);
     for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {
-        tasks.spawn(watch::follow(api.clone(), socket.clone()));
+        tasks.spawn(watch::follow(api.clone(), socket.clone(), route_check.clone()));
     }
     if let Some((file, warren)) = config.cdi.clone().zip(std::env::current_exe().ok()) {
         let hook = cdi::Hook { warren, socket: config.socket() };

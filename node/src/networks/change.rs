@@ -19,6 +19,8 @@ pub struct NetworkChange {
     pub requests: Option<bool>,
     /// Whether apps have stable addresses.
     pub balance: Option<bool>,
+    /// Whether containers get no route to the outside.
+    pub internal: Option<bool>,
     /// Domains to add.
     pub add_domains: BTreeSet<DomainName>,
     /// Domains to remove.

@@ -25,6 +25,7 @@ pub(super) fn create_network(
     written: IdOrName<NetworkId>,
     subnet: Option<Ipv4Net>,
     ipv6: bool,
+    change: &NetworkChange,
     attempt: &mut Attempt,
 ) -> Round<NetworkRecord> {
     let network = written.id(&local.here.region);
@@ -48,6 +49,11 @@ pub(super) fn create_network(
     };
     let mut record = with_name(allocate(local, &requirements, attempt)?.network, &written);
     record.ipv6 |= ipv6;
+    // No host may see a new internal network without this setting, not even for a moment.
+    if change.internal == Some(true) && local.resources.ledger.networks.get(network).is_none() {
+        record.internal =
+            Some(Toggle { counter: local.resources.ledger.setting_counter(&record), disabled: false });
+    }
     if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
         let message = format!("{written} already has the subnet {}, not {subnet}", record.subnet);
         return Err(Error::conflict(message)
@@ -148,6 +154,10 @@ pub(super) fn update_network(
     let record = own_record(local, written)?;
     let counter = local.resources.ledger.setting_counter(&record);
     check_counter(local, written, counter)?;
+    if change.internal == Some(false) && record.is_internal() && local.here.limit.is_set() {
+        let message = format!("a limited host cannot open the internal network {written}");
+        return Err(Error::permission_denied(message).hint("run the command on a host without a limit"));
+    }
 
     let record = change.apply_names(record, counter)?;
     let mut record = with_forwarding(local, network, record, change.forward);
@@ -157,6 +167,9 @@ pub(super) fn update_network(
     }
     if let Some(balance) = change.balance.filter(|balance| *balance != record.balances()) {
         record.balance = Some(Toggle { counter, disabled: !balance });
+    }
+    if let Some(internal) = change.internal.filter(|internal| *internal != record.is_internal()) {
+        record.internal = Some(Toggle { counter, disabled: !internal });
     }
     replace_network_record(local, network, &record);
     Ok(())

@@ -22,6 +22,7 @@ use crate::api::RuntimeNetworks;
 use crate::config::Config;
 use crate::error::Error;
 use crate::finding::{Finding, Impact};
+use crate::host::allocation::networks::Networks;
 use crate::networks::check_network_name;
 use crate::networks::records::remove_if_unused;
 
@@ -43,6 +44,8 @@ pub(super) struct WantedNetworks {
     /// The named networks, each with its subnet if all hosts agree on it.
     pub(super) named: BTreeMap<Name, (NetworkId, Option<Ipv4Net>)>,
     pub(super) removed: BTreeSet<NetworkId>,
+    /// The setting `internal` of the networks that have one.
+    internal: BTreeMap<NetworkId, bool>,
     /// Those of the removed networks that `warren network rm` has removed lately. A user expects these to go at once.
     announced: BTreeSet<NetworkId>,
     is_leaving: bool,
@@ -141,6 +144,7 @@ impl WantedNetworks {
         }
 
         let mut named = BTreeMap::new();
+        let mut with_setting = BTreeSet::new();
         for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
             let Some(name) = record.name.clone().filter(|name| check_network_name(name.as_str()).is_ok())
             else {
@@ -148,17 +152,35 @@ impl WantedNetworks {
             };
             let (_, subnet) = named.entry(name).or_insert((*id, Some(record.subnet)));
             *subnet = subnet.filter(|subnet| *subnet == record.subnet);
+            if record.internal.is_some() {
+                with_setting.insert(*id);
+            }
         }
-        WantedNetworks { named, removed, announced, is_leaving }
+
+        let mut internal = BTreeMap::new();
+        for id in with_setting {
+            if let Some(setting) = Networks::settings(view, id).and_then(|record| record.internal) {
+                internal.insert(id, !setting.disabled);
+            }
+        }
+        WantedNetworks { named, removed, internal, announced, is_leaving }
     }
 
-    /// Whether this is an agent-created network that is no longer needed: its private network was removed or now has
-    /// another subnet, or this host is leaving the region.
+    /// Whether this is an agent-created network that is no longer needed: its private network was removed, has another
+    /// subnet or is no longer internal, or this host is leaving the region.
     fn is_obsolete(&self, network: &Network) -> bool {
         let Some(id) = own_id(network) else { return false };
         let wanted = self.named.values().find(|(named, _)| *named == id).and_then(|(_, subnet)| *subnet);
         let is_replaced = wanted.zip(network.subnet()).is_some_and(|(wanted, subnet)| wanted != subnet);
-        self.is_leaving || self.removed.contains(&id) || is_replaced
+        let is_opened = network.internal && self.internal.get(&id) == Some(&false);
+        self.is_leaving || self.removed.contains(&id) || is_replaced || is_opened
+    }
+
+    /// Whether an agent-created network is internal, although nobody has said so of today's private network. The setting may
+    /// only be out of sight, so the agent does not open the network by itself.
+    fn is_closed_without_setting(&self, network: &Network) -> bool {
+        let Some(id) = own_id(network).filter(|_| network.internal) else { return false };
+        !self.internal.contains_key(&id) && self.named.values().any(|(named, _)| *named == id)
     }
 }
 
@@ -243,6 +265,14 @@ impl ContainerRuntime {
                 let what = format!("cannot remove the old {tool} network {name}: {error}");
                 problems.push(wrong_network(name, what, "remove its containers").with_semicolon());
             }
+            if wanted.is_closed_without_setting(network) {
+                let what = format!("the {tool} network {name} is internal, but the private network is not");
+                let command = format!("{tool} network rm {name}");
+                let finding =
+                    wrong_network(name, what, &format!("remove its containers, and run `{command}`"));
+                problems
+                    .push(finding.repaired_by(here, command).only_if("its containers may reach the outside"));
+            }
             drivers.insert(name, &network.driver);
         }
         let mut count = networks.iter().filter(|network| network.labels.contains_key(OWN_LABEL)).count();
@@ -269,7 +299,7 @@ impl ContainerRuntime {
                     problems.push(wrong_network(name, what, &fix));
                     break;
                 }
-                (None, Some(subnet)) => match self.create(private, *id, *subnet).await {
+                (None, Some(subnet)) => match self.create(private, *id, *subnet, wanted).await {
                     Ok(()) => {
                         count += 1;
                         tracing::info!(network = %name, "created the {tool} network");
@@ -301,7 +331,13 @@ impl ContainerRuntime {
         self.engine.remove_network(name).await
     }
 
-    async fn create(&self, name: &Name, id: NetworkId, subnet: Ipv4Net) -> Result<(), Error> {
+    async fn create(
+        &self,
+        name: &Name,
+        id: NetworkId,
+        subnet: Ipv4Net,
+        wanted: &WantedNetworks,
+    ) -> Result<(), Error> {
         let mut network: Value = json!({
             "Name": self.name_for(name), "Driver": self.driver, "CheckDuplicate": true, "Labels": { OWN_LABEL: id },
         });
@@ -309,6 +345,8 @@ impl ContainerRuntime {
         if self.is_docker {
             let options = json!({ NETWORK: name });
             network["Options"] = options.clone();
+            // Podman adds no route to the outside in any case.
+            network["Internal"] = json!(wanted.internal.get(&id) == Some(&true));
             network["IPAM"] =
                 json!({ "Driver": self.driver, "Options": options, "Config": [{ "Subnet": subnet }] });
         }

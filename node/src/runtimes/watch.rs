@@ -8,7 +8,6 @@ mod survey;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::docker::engine::{Container, Engine, RuntimeEvent};
 use super::hints::Caller;
+use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
 use crate::agent::FindingSlot;
 use crate::api::ApiState;
@@ -37,7 +37,7 @@ const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_millis(200);
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
 /// Watches the runtime at a socket (Docker or Podman). Waits for the runtime if it is not running. Never returns.
-pub async fn follow(api: ApiState, socket: PathBuf) {
+pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
     let is_docker = runtime.is_docker;
     let findings = api.agent.findings.slot();
@@ -46,6 +46,7 @@ pub async fn follow(api: ApiState, socket: PathBuf) {
         api,
         runtime,
         socket,
+        route_check,
         survey: Survey::default(),
         failed: BTreeMap::new(),
         stopping: BTreeMap::new(),
@@ -99,6 +100,7 @@ struct Watcher {
     api: ApiState,
     runtime: ContainerRuntime,
     socket: PathBuf,
+    route_check: RouteCheck,
     survey: Survey,
     findings: FindingSlot,
     /// By id.
@@ -195,6 +197,7 @@ impl Watcher {
             })
         }));
         self.findings.set(findings);
+        self.route_check.report(&self.socket, self.survey.bridge_choices());
         let (mut inventory, before) =
             (self.survey.inventory(&self.api.config.region), journal.host.inventories.get(&self.socket));
         // A container that could not be inspected may be the last one of an image that cannot be read again.
@@ -269,21 +272,20 @@ impl Watcher {
         let known = self.api.state.borrow().journal.host.inventories.image_labels(&container.image).cloned();
         let of_image =
             self.runtime.engine.image_labels(&container.image, &container.config.labels, known).await?;
-        let surveyed = Surveyed { container, of_image };
+        let inode = netplumb::netns::inode_of_process(container.state.pid);
+        let surveyed = Surveyed { container, of_image, inode };
         self.survey.containers.insert(id.to_owned(), surveyed.clone());
         Ok(surveyed)
     }
 
     /// The members of a container. A container that shares another container's namespace has no members of its own.
     fn members(&self, container: &Container) -> Vec<Entry> {
-        let netns = std::fs::metadata(format!("/proc/{}/ns/net", container.state.pid)).ok();
-        let netns = netns.filter(|_| !container.host_config.network_mode.starts_with("container:"));
+        let inode = netplumb::netns::inode_of_process(container.state.pid);
+        let inode = inode.filter(|_| !container.host_config.network_mode.starts_with("container:"));
         let is_its = |entry: &&Entry| match &entry.endpoint {
             Some(_) => entry.endpoint_id().is_some_and(|id| container.settings(id).is_some()),
             // Nomad knows more about an allocation than Docker does.
-            None => {
-                entry.placement.is_none() && netns.as_ref().is_some_and(|netns| netns.ino() == entry.inode)
-            }
+            None => entry.placement.is_none() && inode == Some(entry.inode),
         };
         self.api.state.borrow().journal.live().filter(is_its).cloned().collect()
     }
@@ -302,8 +304,8 @@ impl Watcher {
     /// Whether the container of this process has joined the network already. Compares namespaces, because the container
     /// may have been renamed since.
     fn is_member(&self, network: NetworkId, pid: u32) -> bool {
-        let Ok(netns) = std::fs::metadata(format!("/proc/{pid}/ns/net")) else { return false };
+        let Some(inode) = netplumb::netns::inode_of_process(pid) else { return false };
         let state = self.api.state.borrow();
-        state.journal.durable().any(|e| (e.network, e.inode) == (network, netns.ino()))
+        state.journal.durable().any(|e| (e.network, e.inode) == (network, inode))
     }
 }

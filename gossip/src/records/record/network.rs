@@ -36,6 +36,9 @@ pub struct NetworkRecord {
     /// Whether apps have stable addresses. `None` means that they do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<Toggle>,
+    /// Whether the network gives its containers no route to the outside. `None` means that it does give one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub internal: Option<Toggle>,
     /// The domains in which the members' names with dots resolve on every host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domains: Option<Setting<BTreeSet<DomainName>>>,
@@ -74,6 +77,7 @@ impl NetworkRecord {
             forwarding: None,
             requests: None,
             balance: None,
+            internal: None,
             domains: None,
             ifname_prefix: None,
             keeper: None,
@@ -89,6 +93,11 @@ impl NetworkRecord {
     /// Whether the network's apps have stable addresses.
     pub fn balances(&self) -> bool {
         self.balance.is_some_and(|setting| !setting.disabled)
+    }
+
+    /// Whether the network gives its containers no route to the outside.
+    pub fn is_internal(&self) -> bool {
+        self.internal.is_some_and(|setting| !setting.disabled)
     }
 
     /// Whether agents observe the HTTP requests to the network's members.
@@ -131,6 +140,7 @@ impl NetworkRecord {
             self.forwarding.as_mut().map(|setting| &mut setting.counter),
             self.requests.as_mut().map(|setting| &mut setting.counter),
             self.balance.as_mut().map(|setting| &mut setting.counter),
+            self.internal.as_mut().map(|setting| &mut setting.counter),
             self.domains.as_mut().map(|setting| &mut setting.counter),
             self.ifname_prefix.as_mut().map(|setting| &mut setting.counter),
         ];
@@ -143,7 +153,11 @@ impl NetworkRecord {
     /// The counter of the latest setting; 0 if there is none.
     pub fn settings_counter(&self) -> u64 {
         let settings = [
-            self.forwarding.max(self.requests).max(self.balance).map(|setting| setting.counter),
+            self.forwarding
+                .max(self.requests)
+                .max(self.balance)
+                .max(self.internal)
+                .map(|setting| setting.counter),
             self.domains.as_ref().map(|setting| setting.counter),
             self.ifname_prefix.as_ref().map(|setting| setting.counter),
         ];

@@ -51,6 +51,9 @@ pub struct NetworkRow {
     /// Whether its apps have stable addresses.
     #[serde(default)]
     pub balance: bool,
+    /// Whether it gives its containers no route to the outside.
+    #[serde(default)]
+    pub internal: bool,
     /// How its rules apply.
     #[serde(default)]
     pub rules: RuleMode,
@@ -103,6 +106,9 @@ pub struct NetworkRequest {
     /// Whether the network's apps have stable addresses. Default: unchanged, or false for a new network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<bool>,
+    /// Whether the network gives its containers no route to the outside. Default: unchanged, or false for a new network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub internal: Option<bool>,
     /// Domains to add. In them, the containers' names with dots resolve on every host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub add_domains: Vec<String>,
@@ -125,6 +131,9 @@ pub struct NetworkSettings {
     /// Whether the network's apps have stable addresses. Default: unchanged, or false for a new network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<bool>,
+    /// Whether the network gives its containers no route to the outside. Default: unchanged, or false for a new network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub internal: Option<bool>,
     /// Domains to add. In them, the containers' names with dots resolve on every host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub add_domains: Vec<String>,
@@ -143,6 +152,7 @@ impl NetworkSettings {
             forward: self.forward,
             requests: self.requests,
             balance: self.balance,
+            internal: self.internal,
             add_domains: domains(&self.add_domains)?,
             remove_domains: domains(&self.remove_domains)?,
             ifname_prefix: checked_prefix(self.ifname_prefix)?,
@@ -192,6 +202,7 @@ fn rows(api: &ApiState) -> Vec<NetworkRow> {
             forward: record.forwards(),
             requests: record.observes_requests(),
             balance: record.balances(),
+            internal: record.is_internal(),
             rules: state.journal.host.rules.mode(network),
             ipv6: record.ipv6,
             domains: record.domains().map(ToString::to_string).collect(),
@@ -218,6 +229,7 @@ pub(crate) async fn create(
     let change = NetworkChange {
         forward: request.forward,
         balance: request.balance,
+        internal: request.internal,
         add_domains: domains(&request.add_domains)?,
         ifname_prefix: checked_prefix(request.ifname_prefix)?,
         ..NetworkChange::default()
@@ -233,9 +245,13 @@ pub(crate) async fn update(
     Body(update): Body<NetworkSettings>,
 ) -> Result<Json<NetworkDetail>, Error> {
     let change = update.change()?;
+    let is_for_runtimes = change.internal.is_some();
     // Tell a mistyped name from a network without members here.
     detail(&api, &network)?;
     api.agent.networks.update(network.clone(), change).await?;
+    if is_for_runtimes {
+        api.runtime_networks.update().await;
+    }
     Ok(Json(detail(&api, &network)?))
 }
 

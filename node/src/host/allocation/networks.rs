@@ -46,6 +46,7 @@ struct SharedSettings {
     forwarding: Option<Toggle>,
     requests: Option<Toggle>,
     balance: Option<Toggle>,
+    internal: Option<Toggle>,
     domains: Option<Setting<BTreeSet<DomainName>>>,
     ifname_prefix: Option<Setting<IfnamePrefix>>,
     name: Option<Name>,
@@ -54,9 +55,10 @@ struct SharedSettings {
 
 impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
-        let NetworkRecord { forwarding, requests, balance, domains, ifname_prefix, name, ipv6, .. } =
-            record.clone();
-        SharedSettings { forwarding, requests, balance, domains, ifname_prefix, name, ipv6 }
+        let NetworkRecord {
+            forwarding, requests, balance, internal, domains, ifname_prefix, name, ipv6, ..
+        } = record.clone();
+        SharedSettings { forwarding, requests, balance, internal, domains, ifname_prefix, name, ipv6 }
     }
 
     /// Merges two sets of settings, keeping the latest value of each. Names cannot conflict, because a network's id is
@@ -66,6 +68,7 @@ impl SharedSettings {
             forwarding: self.forwarding.max(other.forwarding),
             requests: self.requests.max(other.requests),
             balance: self.balance.max(other.balance),
+            internal: self.internal.max(other.internal),
             domains: self.domains.max(other.domains),
             ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
             name: self.name.or(other.name),
@@ -74,8 +77,19 @@ impl SharedSettings {
     }
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
-        let SharedSettings { forwarding, requests, balance, domains, ifname_prefix, name, ipv6 } = self;
-        NetworkRecord { forwarding, requests, balance, domains, ifname_prefix, name, ipv6, ..record }
+        let SharedSettings { forwarding, requests, balance, internal, domains, ifname_prefix, name, ipv6 } =
+            self;
+        NetworkRecord {
+            forwarding,
+            requests,
+            balance,
+            internal,
+            domains,
+            ifname_prefix,
+            name,
+            ipv6,
+            ..record
+        }
     }
 }
 
@@ -138,7 +152,9 @@ pub(crate) fn setting_counter_bound(is_limited: bool) -> u64 {
 
 /// A host's record as it takes part in the merge.
 fn as_counted(host: &Host, record: &NetworkRecord) -> NetworkRecord {
-    NetworkRecord { keeper: None, ..record.clone() }
+    // A limited host must not open the containers of other hosts to the outside.
+    let internal = record.internal.filter(|setting| !(setting.disabled && host.is_limited()));
+    NetworkRecord { keeper: None, internal, ..record.clone() }
         .with_settings_below(setting_counter_bound(host.is_limited()))
 }
 
@@ -171,6 +187,7 @@ fn is_lost(
     (before.forwarding == all.forwarding && forwarding < all.forwarding)
         || (before.requests == all.requests && requests < all.requests)
         || (before.balance == all.balance && after.and_then(|after| after.balance) < all.balance)
+        || (before.internal == all.internal && after.and_then(|after| after.internal) < all.internal)
         || (before.domains == all.domains && domains < all.domains.as_ref())
         || (before.ifname_prefix == all.ifname_prefix && prefix < all.ifname_prefix.as_ref())
         || (before.name.is_some() && !has_name)

@@ -106,8 +106,8 @@ impl Driver {
             // The interface's name on the host, and the prefix of its name in the container.
             "InterfaceName": { "SrcName": entry.ifname, "DstPrefix": prefix },
             "StaticRoutes": [{ "Destination": entry.claim.subnet, "RouteType": wire::CONNECTED, "NextHop": "" }],
-            // True would tell Docker not to connect the container to `docker_gwbridge`.
-            "DisableGatewayService": false,
+            // Keeps the container out of `docker_gwbridge`, also if the Docker network is older than the setting.
+            "DisableGatewayService": entry.claim.is_internal(),
         });
         // Docker moves the interface after this response, and before the container's first process starts.
         tokio::spawn(self.api.agent.members.clone().follow_sandbox(entry));

@@ -21,6 +21,8 @@ pub struct Network {
     pub id: String,
     pub name: String,
     pub driver: String,
+    /// Whether it was created with `--internal`.
+    pub internal: bool,
     /// The options set with `--opt`.
     #[serde(deserialize_with = "or_default")]
     pub options: BTreeMap<String, String>,

@@ -11,6 +11,7 @@ use crate::host::model::{Entry, Inventory, Journal, RuntimeLabels};
 use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
+use crate::runtimes::internal::BridgeChoices;
 use crate::text::{count, shell_word};
 
 /// The containers of a runtime, running or not, and its networks that warren drives.
@@ -28,6 +29,8 @@ pub(super) struct Surveyed {
     pub(super) container: Container,
     /// The labels that warren reads of its image, if they are known.
     pub(super) of_image: Option<RuntimeLabels>,
+    /// The inode of its network namespace, while it runs.
+    pub(super) inode: Option<u64>,
 }
 
 impl Surveyed {
@@ -61,6 +64,17 @@ impl Survey {
             }
         }
         inventory
+    }
+
+    pub(super) fn bridge_choices(&self) -> BridgeChoices {
+        let mut choices = BridgeChoices::new();
+        for Surveyed { container, inode, .. } in self.containers.values() {
+            let Some(inode) = inode else { continue };
+            let private_networks = self.endpoints(container).count();
+            *choices.entry(*inode).or_default() |=
+                private_networks > 0 && container.networks().len() > private_networks;
+        }
+        choices
     }
 
     /// Only Docker refers to a network by its id, and has these options.
@@ -148,7 +162,7 @@ impl Survey {
         })
     }
 
-    fn unknown_image(&self, Surveyed { container, of_image }: &Surveyed) -> Option<Finding> {
+    fn unknown_image(&self, Surveyed { container, of_image, .. }: &Surveyed) -> Option<Finding> {
         let label = container.config.labels.keys().find(|key| key.starts_with("warren."))?;
         if of_image.is_some() || container.state.pid == 0 || self.endpoints(container).next().is_none() {
             return None;
