@@ -1,5 +1,6 @@
 //! The agent's configuration. Flags override environment variables, which override the file.
 
+mod catalog;
 mod file;
 mod lists;
 mod orchestrators;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use gossip::id::{HostId, Region};
 use gossip::text_file;
 
+pub use self::catalog::CatalogSettings;
 use self::file::ConfigFile;
 pub(crate) use self::lists::seed;
 pub use self::orchestrators::{Kubernetes, NamespaceGrant, Nomad};
@@ -74,6 +76,8 @@ pub struct Config {
     pub watch: Vec<PathBuf>,
     /// The CDI file with a device for each network; none to write no file.
     pub cdi: Option<PathBuf>,
+    /// The catalog.
+    pub catalog: CatalogSettings,
     /// The Nomad client.
     pub nomad: Nomad,
     /// The Kubernetes node.
@@ -303,6 +307,7 @@ impl Config {
             docker: Docker { plugin: None, socket: none() },
             watch: Vec::new(),
             cdi: None,
+            catalog: CatalogSettings::default(),
             nomad: Nomad::default(),
             kubernetes: Kubernetes::default(),
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),

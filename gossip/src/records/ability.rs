@@ -15,6 +15,8 @@ pub enum Ability {
     Limits,
     /// Internal networks.
     Internal,
+    /// Describing containers for the catalog.
+    Catalog,
 }
 
 impl Ability {
@@ -23,7 +25,7 @@ impl Ability {
             Ability::Rules => Version::new(0, 3, 0),
             Ability::StableApps | Ability::ConfirmRevocations => Version::new(0, 4, 0),
             Ability::Limits => Version::new(0, 5, 0),
-            Ability::Internal => Version::new(0, 7, 0),
+            Ability::Internal | Ability::Catalog => Version::new(0, 7, 0),
         }
     }
 

@@ -75,7 +75,7 @@ pub fn cookie() -> io::Result<u64> {
 }
 
 /// The cookie of a socket's namespace.
-pub(crate) fn cookie_of(socket: BorrowedFd<'_>) -> io::Result<u64> {
+pub fn cookie_of(socket: BorrowedFd<'_>) -> io::Result<u64> {
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;
     // SAFETY: the option writes at most `length` bytes to `cookie`, which is that long.

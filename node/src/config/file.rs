@@ -12,9 +12,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Config, DEFAULT_CDI, DEFAULT_DOCKER_SOCKET, DEFAULT_PLUGIN, DEFAULT_PODMAN_SOCKET, DEFAULT_STATE_DIR,
-    DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Kubernetes, Nomad, Relay, Thresholds,
-    Tls, Underlay, lists,
+    CatalogSettings, Config, DEFAULT_CDI, DEFAULT_DOCKER_SOCKET, DEFAULT_PLUGIN, DEFAULT_PODMAN_SOCKET,
+    DEFAULT_STATE_DIR, DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Kubernetes, Nomad,
+    Relay, Thresholds, Tls, Underlay, lists,
 };
 
 /// The maximum for `wireguard.threads`: more than any host needs.
@@ -63,6 +63,9 @@ pub(super) struct ConfigFile {
     /// Networks as CDI devices.
     #[serde(default)]
     cdi: CdiSection,
+    /// The containers of all hosts, for Traefik and Prometheus.
+    #[serde(default)]
+    catalog: CatalogSettings,
     /// The Nomad client on this host.
     #[serde(default)]
     nomad: Nomad,
@@ -359,6 +362,7 @@ impl ConfigFile {
             docker,
             watch,
             cdi: some(self.cdi.file),
+            catalog: self.catalog.check()?,
             nomad: self.nomad.check(base)?,
             kubernetes: self.kubernetes.check()?,
             api_group: self.api.group,

@@ -1,4 +1,4 @@
-//! Reads lists of addresses: an array or one string, with commas or spaces between the entries. Pure.
+//! Reads lists: an array or one string, with commas or spaces between the entries. Pure.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -14,6 +14,11 @@ pub(super) fn seeds<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<String>, D
     let malformed = |text| format!("{text:?} is not an address or a name, with an optional `:port`");
     let entries = list.deserialize_any(Entries)?.into_iter();
     entries.map(|text| seed(&text, GOSSIP_PORT).ok_or_else(|| Error::custom(malformed(text)))).collect()
+}
+
+/// Names or patterns.
+pub(super) fn words<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<String>, D::Error> {
+    list.deserialize_any(Entries).map_err(|_| Error::custom("expected a list of names in quotes"))
 }
 
 /// One seed.

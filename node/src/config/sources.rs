@@ -39,6 +39,8 @@ pub(super) const KEYS: &[&str] = &[
     "docker.socket",
     "watch.sockets",
     "cdi.file",
+    "catalog.labels",
+    "catalog.limited_hosts",
     "nomad.enabled",
     "nomad.reload",
     "nomad.address",

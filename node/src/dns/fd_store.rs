@@ -91,7 +91,9 @@ impl DnsSockets for FdStore {
     fn retain(&self, cookies: &BTreeSet<u64>) {
         let keep: BTreeSet<String> =
             cookies.iter().flat_map(|cookie| [name(*cookie), docker_name(*cookie)]).collect();
-        for name in self.0.stored_names().into_iter().filter(|name| !keep.contains(name)) {
+        for name in
+            self.0.stored_names().into_iter().filter(|name| name.starts_with("dns-") && !keep.contains(name))
+        {
             self.0.remove_fds(&name);
         }
     }

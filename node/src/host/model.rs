@@ -13,7 +13,7 @@ mod removals;
 pub use absent::AbsentHost;
 pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
-pub use inventory::{Inventories, Inventory, RuntimeLabels};
+pub use inventory::{Inventories, Inventory, LabelHashes, RuntimeLabels};
 pub use invitations::{INVITATION_LIFETIME_MAX, Invitations, OpenInvitation};
 pub use item::{HostItem, HostItems, Item, ItemFile, ItemId};
 pub use journal::Journal;

@@ -24,10 +24,11 @@ pub struct Discovery {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unhealthy: bool,
     /// Whether it does not listen yet, or its health check has not passed yet. Published only in networks with stable
-    /// addresses. Together with `unhealthy`, in any network: a pod or an allocation that has never been ready.
+    /// addresses or a reader of the catalog. Together with `unhealthy`, in any network: a pod or an allocation that has never
+    /// been ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
-    /// Whether its runtime has told it to stop. Published only in networks with stable addresses.
+    /// Whether its runtime has told it to stop. Published only in the same networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
     /// Whether an operator has drained it.
@@ -42,6 +43,9 @@ pub struct Discovery {
     /// Whether it is a Compose service that writes to a named volume of its host, and is not meant to have one on each host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_volume: bool,
+    /// Whether it reads the catalog.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reads_catalog: bool,
 }
 
 impl Discovery {
@@ -49,7 +53,7 @@ impl Discovery {
     #[must_use]
     pub fn keeping(self, former: &Discovery) -> Discovery {
         let (plain, stable) = (self.plain || former.plain, self.stable || former.stable);
-        Discovery { drained: former.drained, plain, stable, ..self }
+        Discovery { drained: former.drained, reads_catalog: former.reads_catalog, plain, stable, ..self }
     }
 
     /// Leaves out the names that do not fit into a record with these ports.

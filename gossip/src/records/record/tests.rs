@@ -173,6 +173,7 @@ fn the_longest_member_fits() {
         plain: false,
         stable: true,
         has_volume: true,
+        reads_catalog: true,
     };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);

@@ -11,6 +11,8 @@ use super::Entry;
 
 /// The labels of a container or an image.
 pub type RuntimeLabels = BTreeMap<String, String>;
+/// A hash of each label of an image.
+pub type LabelHashes = BTreeSet<u32>;
 
 /// What is known about the containers of one runtime.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +22,9 @@ pub struct Inventory {
     pub services: Services,
     /// The labels that warren reads, by image id. A rebuild can remove an image that containers still use.
     pub image_labels: BTreeMap<String, RuntimeLabels>,
+    /// All labels of the images whose containers have labels for the catalog, for the same reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub image_label_hashes: BTreeMap<String, LabelHashes>,
 }
 
 /// The inventories of all runtimes, by socket.
@@ -46,6 +51,11 @@ impl Inventories {
     /// The labels of an image.
     pub fn image_labels(&self, image: &str) -> Option<&RuntimeLabels> {
         self.0.values().find_map(|inventory| inventory.image_labels.get(image))
+    }
+
+    /// The hashes of all labels of an image.
+    pub fn image_label_hashes(&self, image: &str) -> Option<&LabelHashes> {
+        self.0.values().find_map(|inventory| inventory.image_label_hashes.get(image))
     }
 
     /// The Compose services that have a container on this host, but no ready one among `members`. Derived from the

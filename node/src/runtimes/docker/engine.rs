@@ -116,26 +116,31 @@ impl Engine {
         of_container: &RuntimeLabels,
         known: Option<RuntimeLabels>,
     ) -> Result<Option<RuntimeLabels>, Error> {
+        if known.is_some() || !of_container.keys().any(|key| labels::is_read(key)) {
+            return Ok(known);
+        }
+        let Some(mut labels) = self.all_image_labels(image).await? else { return Ok(None) };
+        labels.retain(|key, _| labels::is_read(key));
+        Ok(Some(labels))
+    }
+
+    /// All labels of an image. None if the image is missing.
+    pub async fn all_image_labels(&self, image: &str) -> Result<Option<RuntimeLabels>, Error> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Image {
             #[serde(default)]
             config: Option<ContainerConfig>,
         }
-        if known.is_some() || !of_container.keys().any(|key| labels::is_read(key)) {
-            return Ok(known);
-        }
         if image.is_empty() {
             return Ok(Some(RuntimeLabels::new()));
         }
         let path = format!("/images/{}/json", segment(image));
-        let mut labels = match self.get::<Image>(&path, &format!("image {image}")).await {
-            Ok(image) => image.config.unwrap_or_default().labels,
-            Err(error) if error.kind == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        labels.retain(|key, _| labels::is_read(key));
-        Ok(Some(labels))
+        match self.get::<Image>(&path, &format!("image {image}")).await {
+            Ok(image) => Ok(Some(image.config.unwrap_or_default().labels)),
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// The containers, running or stopped, that use a network.

@@ -14,10 +14,10 @@ use crate::runtimes::spelling;
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
 
 /// The label with a container's Compose service.
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
 /// The label with a container's Compose project.
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 
 /// The label that is `True` for containers of `docker compose run`.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -27,6 +27,9 @@ const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
 
 /// The label that is `per-host` if a service is meant to have its own volumes on each host.
 const VOLUMES: &str = "warren.volumes";
+
+/// The label that says what the catalog does with the labels of a container's image: `share` or `ignore`.
+pub(crate) const IMAGE_LABELS: &str = "warren.image-labels";
 
 /// Whether warren reads this label.
 pub(crate) fn is_read(key: &str) -> bool {
@@ -44,6 +47,7 @@ pub(crate) fn unknown(container: &str, labels: &RuntimeLabels) -> Vec<String> {
         "warren.publish",
         "warren.balance",
         VOLUMES,
+        IMAGE_LABELS,
     ];
     let unknown = spelling::unknown("label", labels.keys(), "warren.", &known);
     unknown.into_iter().map(|text| format!("container {container}: {text}")).collect()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -149,6 +150,16 @@ impl Container {
         self.mounts.iter().any(ContainerMount::is_writable_named_volume)
     }
 
+    /// Its exposed ports, such as `80/tcp`, some of them twice. Each runtime leaves some out of one of its two lists.
+    pub fn exposed_ports(&self) -> impl Iterator<Item = &str> {
+        self.config.exposed_ports.keys().chain(self.network_settings.ports.keys()).map(String::as_str)
+    }
+
+    /// Whether it has a health check that passes.
+    pub fn is_healthy(&self) -> bool {
+        self.state.health.status == "healthy"
+    }
+
     /// Whether its health check is failing.
     pub fn is_unhealthy(&self) -> bool {
         self.state.health.status == "unhealthy"
@@ -191,6 +202,8 @@ impl Container {
 struct ContainerNetworks {
     #[serde(deserialize_with = "or_default")]
     networks: BTreeMap<String, EndpointSettings>,
+    #[serde(deserialize_with = "or_default")]
+    ports: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -249,6 +262,8 @@ impl EndpointSettings {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerConfig {
     stop_signal: Value,
+    #[serde(deserialize_with = "or_default")]
+    exposed_ports: BTreeMap<String, IgnoredAny>,
     /// Its labels. A container's include those of its image.
     #[serde(deserialize_with = "or_default")]
     pub labels: RuntimeLabels,
