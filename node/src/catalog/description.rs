@@ -1,0 +1,134 @@
+//! What a host tells other hosts about a container. Pure.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::host::model::RuntimeLabels;
+
+/// The most that the keys and values of a container's shared labels may take, in bytes.
+pub(crate) const LABEL_BYTES_MAX: usize = 16 * 1024;
+/// How many ports of a container are listed. A range can expose thousands, and proxies take the lowest.
+pub(crate) const PORTS_MAX: usize = 128;
+/// How many containers are listed that share one network namespace.
+const CONTAINERS_MAX: usize = 32;
+const NAME_BYTES_MAX: usize = 1024;
+
+/// A running container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct ContainerDescription {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// All of its shared labels, or none if it is withheld.
+    pub(crate) labels: RuntimeLabels,
+    pub(crate) ports: BTreeSet<ExposedPort>,
+    /// None if it has no health check.
+    pub(crate) health: Option<HealthStatus>,
+    /// Why it must not be listed.
+    pub(crate) withheld: Option<Withholding>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct ExposedPort {
+    pub(crate) number: u16,
+    pub(crate) protocol: String,
+}
+
+/// The result of a health check, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum HealthStatus {
+    Healthy,
+    Starting,
+    Unhealthy,
+}
+
+/// Why a container's labels cannot be shared in full. A part of them could lack the one that demands a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Withholding {
+    TooLarge,
+    FromImage,
+    ImageUnknown,
+    /// A reason of a later version.
+    #[serde(other)]
+    Other,
+}
+
+/// The containers in a member's network namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemberDescription {
+    /// Changes with the containers. Only their own host computes it.
+    pub(super) digest: u64,
+    pub(super) containers: Vec<Arc<ContainerDescription>>,
+}
+
+impl HealthStatus {
+    /// Docker's word.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            HealthStatus::Healthy => "healthy",
+            HealthStatus::Starting => "starting",
+            HealthStatus::Unhealthy => "unhealthy",
+        }
+    }
+}
+
+impl Withholding {
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Withholding::TooLarge => "its shared labels take more than 16 kB",
+            Withholding::FromImage => "its image sets some of its shared labels",
+            Withholding::ImageUnknown => "its image is gone, and may have set some of its shared labels",
+            Withholding::Other => "its host withholds it",
+        }
+    }
+
+    pub(super) fn fix(self) -> &'static str {
+        match self {
+            Withholding::TooLarge => {
+                "move long settings into the proxy's own configuration, and create the container again"
+            }
+            Withholding::FromImage => {
+                "create it again with the label warren.image-labels=share if you trust the image, or else with \
+                 warren.image-labels=ignore"
+            }
+            Withholding::ImageUnknown => "create the container again",
+            Withholding::Other => "run `warren status` on its host",
+        }
+    }
+}
+
+pub(crate) fn label_bytes(labels: &RuntimeLabels) -> usize {
+    labels.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+impl ContainerDescription {
+    fn is_valid(&self) -> bool {
+        let has_valid_id = self.id.len() == 64 && self.id.chars().all(|c| c.is_ascii_hexdigit());
+        let has_valid_ports = self.ports.len() <= PORTS_MAX
+            && self.ports.iter().all(|port| ["tcp", "udp", "sctp"].contains(&port.protocol.as_str()));
+        has_valid_id
+            && has_valid_ports
+            && self.name.len() <= NAME_BYTES_MAX
+            && label_bytes(&self.labels) <= LABEL_BYTES_MAX
+    }
+}
+
+impl MemberDescription {
+    pub(super) fn new(mut containers: Vec<Arc<ContainerDescription>>) -> MemberDescription {
+        containers.truncate(CONTAINERS_MAX);
+
+        let mut hasher = DefaultHasher::new();
+        containers.hash(&mut hasher);
+        MemberDescription { digest: hasher.finish(), containers }
+    }
+
+    /// Whether an honest host could have sent it.
+    pub(super) fn is_valid(&self) -> bool {
+        self.containers.len() <= CONTAINERS_MAX
+            && self.containers.iter().all(|container| container.is_valid())
+    }
+}
