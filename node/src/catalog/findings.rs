@@ -1,0 +1,127 @@
+//! What is missing from the catalog, and what to do about it.
+
+use std::collections::BTreeMap;
+
+use gossip::id::HostId;
+
+use super::listing::Omission;
+use super::readers::reading_hosts;
+use super::shared::Catalog;
+use super::sources::SourceFault;
+use crate::agent::AgentState;
+use crate::finding::Finding;
+use crate::host::projection::Readiness;
+
+/// Why something is not listed, for people.
+pub(super) struct ListingAdvice {
+    pub(super) reason: String,
+    pub(super) fix: String,
+}
+
+impl ListingAdvice {
+    pub(super) fn new(reason: impl Into<String>, fix: impl Into<String>) -> ListingAdvice {
+        ListingAdvice { reason: reason.into(), fix: fix.into() }
+    }
+
+    pub(super) fn for_host(fault: SourceFault, host: &HostId, here: &HostId) -> ListingAdvice {
+        match fault {
+            SourceFault::Untrusted => ListingAdvice::new(
+                format!("{host} is a limited host"),
+                format!(
+                    "if it may configure the whole proxy, add it to catalog.limited_hosts on {here}, and restart that agent"
+                ),
+            ),
+            SourceFault::Refuses => ListingAdvice::new(
+                format!("{host} gives no labels to the limited host {here}"),
+                format!("add {here} to catalog.limited_hosts on {host}, and restart that agent"),
+            ),
+            SourceFault::TooOld => ListingAdvice::new(
+                format!("the agent on {host} is too old"),
+                format!("upgrade warren on {host}"),
+            ),
+            SourceFault::Silent => ListingAdvice::new(
+                format!("the agent on {host} does not answer"),
+                format!("run `warren status` on {host}"),
+            ),
+        }
+    }
+
+    pub(super) fn for_member(omission: &Omission, host: &HostId) -> ListingAdvice {
+        match omission {
+            Omission::Unready(Readiness::Drained) => ListingAdvice::new(
+                "it is drained",
+                format!("`warren drain --off CONTAINER` on {host} undoes that"),
+            ),
+            Omission::Unready(readiness) => {
+                ListingAdvice::new(readiness.explained(), format!("see `warren ps -o wide` on {host}"))
+            }
+            Omission::AddressLost => ListingAdvice::new(
+                "it has lost its address in a conflict",
+                format!("if this lasts, run `warren status` on {host}"),
+            ),
+            Omission::Undescribed => ListingAdvice::new(
+                "neither Docker nor Podman has described it yet",
+                format!(
+                    "if it is a container of Podman, run `systemctl enable --now podman.socket` on {host}"
+                ),
+            ),
+            Omission::Withheld(withholding) => ListingAdvice::new(withholding.reason(), withholding.fix()),
+            Omission::IdTaken(other) => ListingAdvice::new(
+                format!("a container on {other} has the same id, as on a cloned machine"),
+                "create one of the two containers again",
+            ),
+        }
+    }
+}
+
+pub(super) fn all(catalog: &Catalog, state: &AgentState) -> Vec<Finding> {
+    let listing = catalog.listing.borrow().clone();
+    let mut findings = withheld_containers(catalog, state);
+
+    for (host, fault) in &listing.faults {
+        // To leave a limited host out is the default, and a dead host has a finding of its own.
+        let is_up = state.view.hosts.get(host).is_some_and(|host| host.liveness.is_up());
+        if is_up && *fault != SourceFault::Untrusted {
+            let advice = ListingAdvice::for_host(*fault, host, &state.here.host);
+            let what = format!("the catalog may lack containers, because {}", advice.reason);
+            findings.push(Finding::warning("catalog-host-missing", host, what, advice.fix));
+        }
+    }
+
+    for (key, omission) in &listing.omissions {
+        if matches!(omission, Omission::IdTaken(_)) {
+            let advice = ListingAdvice::for_member(omission, &key.host);
+            findings.push(missing_container(&format!("{} on {}", key.member, key.host), advice));
+        }
+    }
+    findings
+}
+
+/// This host's containers that a reader misses.
+fn withheld_containers(catalog: &Catalog, state: &AgentState) -> Vec<Finding> {
+    if catalog.local.containers.borrow().values().flatten().all(|local| local.description.withheld.is_none())
+    {
+        return Vec::new();
+    }
+
+    // A container may be in several networks.
+    let mut findings = BTreeMap::new();
+    for (member, containers) in catalog.local.by_member(&state.journal) {
+        let Some(entry) = state.journal.get(&member) else { continue };
+        for container in containers {
+            if let Some(withholding) = container.description.withheld
+                && reading_hosts(&state.view, entry.network).next().is_some()
+            {
+                let name = &container.description.name;
+                let advice = ListingAdvice::new(withholding.reason(), withholding.fix());
+                findings.insert(name.clone(), missing_container(name, advice));
+            }
+        }
+    }
+    findings.into_values().collect()
+}
+
+fn missing_container(name: &str, advice: ListingAdvice) -> Finding {
+    let what = format!("container {name} is not in the catalog, because {}", advice.reason);
+    Finding::warning("catalog-container-missing", name, what, advice.fix)
+}

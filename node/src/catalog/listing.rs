@@ -1,0 +1,230 @@
+//! Which containers the catalog lists: the members' records, joined with their hosts' descriptions. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use gossip::View;
+use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::record::{MemberRecord, MemberState, NetworkRecord};
+
+use super::description::{ContainerDescription, HealthStatus, Withholding};
+use super::sources::{LabelSource, SourceFault};
+use crate::host::allocation::{Ledger, MemberKey};
+use crate::host::projection::Readiness;
+
+/// The containers in the networks of this host's readers.
+#[derive(Default, PartialEq)]
+pub(super) struct Listing {
+    pub(super) networks: BTreeMap<NetworkId, NetworkRecord>,
+    /// By id.
+    pub(super) containers: BTreeMap<String, ListedContainer>,
+    /// The members of which a container is not listed.
+    pub(super) omissions: BTreeMap<MemberKey, Omission>,
+    pub(super) faults: BTreeMap<HostId, SourceFault>,
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct ListedContainer {
+    pub(super) host: HostId,
+    pub(super) description: Arc<ContainerDescription>,
+    pub(super) endpoints: Vec<ListedEndpoint>,
+}
+
+/// A container in one network.
+#[derive(Clone, PartialEq)]
+pub(super) struct ListedEndpoint {
+    pub(super) key: MemberKey,
+    pub(super) network: IdOrName<NetworkId>,
+    pub(super) address: Ipv4Addr,
+    pub(super) health: Option<HealthStatus>,
+}
+
+/// Why a container is not listed.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Omission {
+    Unready(Readiness),
+    /// Its address belongs to another member, or to no member at all.
+    AddressLost,
+    /// Its host has not described it.
+    Undescribed,
+    Withheld(Withholding),
+    /// A container of this other host has its id.
+    IdTaken(HostId),
+}
+
+/// A live member in one of the listed networks.
+struct CatalogMember<'a> {
+    key: MemberKey,
+    record: &'a MemberRecord,
+    readiness: Readiness,
+    containers: &'a [Arc<ContainerDescription>],
+}
+
+impl Listing {
+    pub(super) fn new(
+        view: &View,
+        here: &HostId,
+        networks: BTreeMap<NetworkId, NetworkRecord>,
+        sources: &BTreeMap<HostId, LabelSource>,
+    ) -> Listing {
+        let faults =
+            sources.iter().filter_map(|(host, source)| Some((host.clone(), source.fault?))).collect();
+        let mut listing = Listing { networks, faults, ..Listing::default() };
+        let members = listing.members(view, here, sources);
+
+        // The ledger covers the whole region, and is needed only after a partition.
+        let addresses =
+            BTreeSet::from_iter(members.iter().map(|member| (member.key.network, member.record.address)));
+        let ledger = (addresses.len() < members.len()).then(|| Ledger::from_view(view));
+
+        for member in &members {
+            let is_in_subnet = listing.networks[&member.key.network].subnet.contains(&member.record.address);
+            let has_lost =
+                ledger.as_ref().is_some_and(|ledger| ledger.has_lost_address(&member.key, member.record));
+            let added = if has_lost || !is_in_subnet {
+                Err(Omission::AddressLost)
+            } else {
+                listing.add(member, &members)
+            };
+            if let Err(omission) = added {
+                listing.omissions.insert(member.key.clone(), omission);
+            }
+        }
+        listing
+    }
+
+    /// The members of the listed networks. The first to claim a container's id keeps it, so the most trusted hosts come first.
+    fn members<'a>(
+        &self,
+        view: &'a View,
+        here: &HostId,
+        sources: &'a BTreeMap<HostId, LabelSource>,
+    ) -> Vec<CatalogMember<'a>> {
+        let mut hosts = Vec::from_iter(&view.hosts);
+        hosts.sort_by_key(|(id, host)| (*id != here, host.is_limited()));
+
+        let mut members = Vec::new();
+        for (id, host) in hosts {
+            for ((network, member), record) in &host.records.members {
+                if record.state == MemberState::Released || !self.networks.contains_key(network) {
+                    continue;
+                }
+                let description = sources.get(id).and_then(|source| source.descriptions.get(member));
+                members.push(CatalogMember {
+                    key: MemberKey::new(id, *network, member),
+                    record,
+                    readiness: Readiness::of(view, host, record),
+                    containers: description.map_or(&[], |description| &description.containers),
+                });
+            }
+        }
+        members
+    }
+
+    fn add(&mut self, member: &CatalogMember<'_>, all: &[CatalogMember<'_>]) -> Result<(), Omission> {
+        let health = match member.readiness {
+            Readiness::Serving => None,
+            Readiness::Starting | Readiness::Pending => Some(HealthStatus::Starting),
+            Readiness::Unhealthy => Some(HealthStatus::Unhealthy),
+            Readiness::Drained if member.awaits_successor(all) => None,
+            Readiness::Drained
+            | Readiness::Stopping
+            | Readiness::Joining
+            | Readiness::HostDrained
+            | Readiness::HostDown
+            | Readiness::Released => return Err(Omission::Unready(member.readiness)),
+        };
+        if member.containers.is_empty() {
+            return Err(Omission::Undescribed);
+        }
+
+        let network = &self.networks[&member.key.network];
+        let mut result = Ok(());
+        for description in member.containers {
+            if let Some(reason) = description.withheld {
+                result = Err(Omission::Withheld(reason));
+                continue;
+            }
+
+            let listed = self.containers.entry(description.id.clone()).or_insert_with(|| ListedContainer {
+                host: member.key.host.clone(),
+                description: description.clone(),
+                endpoints: Vec::with_capacity(1),
+            });
+            if listed.host != member.key.host {
+                result = Err(Omission::IdTaken(listed.host.clone()));
+                continue;
+            }
+            listed.endpoints.push(ListedEndpoint {
+                key: member.key.clone(),
+                network: IdOrName::new(member.key.network, network.name.clone()),
+                address: member.record.address,
+                health: health.max(description.health),
+            });
+        }
+        result
+    }
+
+    /// The containers that a reader in these networks sees, without their other networks.
+    pub(super) fn visible(&self, networks: &BTreeSet<NetworkId>) -> impl Iterator<Item = ListedContainer> {
+        self.containers.values().filter_map(|container| container.within(networks))
+    }
+
+    /// The listed containers of a member.
+    pub(super) fn containers_of(&self, key: &MemberKey) -> impl Iterator<Item = &ListedContainer> {
+        self.containers
+            .values()
+            .filter(move |container| container.endpoints.iter().any(|endpoint| endpoint.key == *key))
+    }
+}
+
+impl CatalogMember<'_> {
+    /// Whether this drained member has successors, but none that a proxy would use yet. The news of a drain can overtake that of
+    /// its successor, and a proxy would drop the route in between.
+    fn awaits_successor(&self, all: &[CatalogMember<'_>]) -> bool {
+        let mut has_successor = false;
+        for member in all.iter().filter(|member| member.is_replica_of(self)) {
+            if member.is_routed() {
+                return false;
+            }
+            has_successor |=
+                matches!(member.readiness, Readiness::Serving | Readiness::Starting | Readiness::Joining);
+        }
+        has_successor
+    }
+
+    fn is_replica_of(&self, other: &CatalogMember<'_>) -> bool {
+        self.key.network == other.key.network
+            && self.record.app == other.record.app
+            && self.record.process_type == other.record.process_type
+    }
+
+    fn is_routed(&self) -> bool {
+        let mut listed = self.containers.iter().filter(|container| container.withheld.is_none());
+        self.readiness == Readiness::Serving
+            && listed.any(|container| container.health <= Some(HealthStatus::Healthy))
+    }
+}
+
+impl ListedContainer {
+    /// The container as a reader in these networks sees it.
+    pub(super) fn within(&self, networks: &BTreeSet<NetworkId>) -> Option<ListedContainer> {
+        let mut container = self.clone();
+        container.endpoints.retain(|endpoint| networks.contains(&endpoint.key.network));
+        (!container.endpoints.is_empty()).then_some(container)
+    }
+
+    /// The best health in any network, so that joining another one does not interrupt its routes.
+    pub(super) fn health(&self) -> Option<HealthStatus> {
+        self.endpoints.iter().map(|endpoint| endpoint.health).min().flatten()
+    }
+
+    /// Its shared labels, and one with its host.
+    pub(super) fn labels(&self) -> BTreeMap<&str, &str> {
+        let shared = self.description.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        let mut labels = BTreeMap::from_iter(shared);
+        labels.insert("warren.host", self.host.as_str());
+        labels
+    }
+}
