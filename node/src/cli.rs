@@ -1,6 +1,7 @@
 //! The command line.
 
 mod agent;
+mod catalog;
 mod config;
 mod confirmed;
 mod deprecated;
@@ -113,6 +114,8 @@ enum RootCommand {
     RotateKeys(rotate_keys::RotateKeysArgs),
     /// Find out why one container cannot reach another
     Explain(explain::ExplainArgs),
+    /// Show which containers a proxy on this host sees, and why others are missing
+    Catalog(catalog::CatalogArgs),
     /// Ping a container through its private network
     Ping(ping::PingArgs),
     /// Show live traffic of this host's members
@@ -217,6 +220,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
             Ok(ExitCode::SUCCESS)
         }
         RootCommand::Explain(args) => explain::run(&client, &args, &out),
+        RootCommand::Catalog(args) => catalog::run(&client, &args, &out),
         RootCommand::Ping(args) => ping::run(&client, &args, &out),
         RootCommand::Top(args) => top::run(&client, &args, &out),
         RootCommand::Map(args) => map::map(&client, &args, &out),

@@ -6,6 +6,7 @@
 
 pub mod agent;
 mod api;
+mod catalog;
 pub mod certificates;
 pub mod cli;
 mod client;

@@ -84,6 +84,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             &["node"],
             &[
                 "node/src/api.rs",
+                "node/src/catalog/docker_api.rs",
                 "node/src/client/http.rs",
                 "node/src/runtimes/docker.rs",
                 "node/src/runtimes/orchestrators/kubernetes/containerd.rs",
@@ -95,6 +96,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             &["node"],
             &[
                 "node/src/api.rs",
+                "node/src/catalog/docker_api.rs",
                 "node/src/daemon/service.rs",
                 "node/src/runtimes/docker.rs",
                 "node/src/cli/forward/listener.rs",

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::agent::{Findings, Handle};
+use crate::catalog::Catalog;
 use crate::certificates::Issuer;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
@@ -35,6 +36,8 @@ pub struct Features<K, S> {
     pub paths: Paths,
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
+    /// Lists the containers of all hosts for proxies.
+    pub(crate) catalog: Arc<Catalog>,
     /// Notices connections that keep failing.
     pub(crate) failures: FailureWatch,
     /// What the features find wrong.

@@ -10,8 +10,8 @@ use axum::http::StatusCode;
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
 use super::v1::{
-    diagnose, drain, findings, hosts, invitations, map, members, names, networks, region, reset, rotate_keys,
-    rules, status, traffic,
+    catalog, diagnose, drain, findings, hosts, invitations, map, members, names, networks, region, reset,
+    rotate_keys, rules, status, traffic,
 };
 use super::{ApiState, openapi, page};
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
@@ -36,6 +36,7 @@ pub(super) fn private() -> ApiRouter<ApiState> {
         .merge(region_routes())
         .merge(trust_routes())
         .merge(traffic_routes())
+        .merge(catalog_routes())
         .merge(host_routes())
         .api_route("/metrics", get_with(metrics, metrics_operation))
         .api_route(
@@ -263,6 +264,13 @@ fn traffic_routes() -> ApiRouter<ApiState> {
     ApiRouter::new()
         .api_route("/v1/map", get_with(map::map, map))
         .api_route("/v1/requests", get_with(map::requests, requests))
+}
+
+fn catalog_routes() -> ApiRouter<ApiState> {
+    let about =
+        "Lists the containers of all hosts, each with whether this host's catalog has it, or why not.";
+    ApiRouter::new()
+        .api_route("/v1/catalog", get_with(catalog::list, operation("listCatalog", about, &[NotFound])))
 }
 
 fn host_routes() -> ApiRouter<ApiState> {

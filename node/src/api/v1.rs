@@ -1,5 +1,6 @@
 //! The handlers of the routes below `/v1`.
 
+pub(crate) mod catalog;
 pub(crate) mod confirmed;
 pub(crate) mod diagnose;
 pub(crate) mod drain;

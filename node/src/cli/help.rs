@@ -7,7 +7,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Everyday", &["up", "invite", "status", "ps", "hosts", "network", "down"]),
     ("Restrict traffic", &["allow", "rules"]),
-    ("Find problems", &["doctor", "explain", "ping", "dns", "events"]),
+    ("Find problems", &["doctor", "explain", "catalog", "ping", "dns", "events"]),
     ("Watch traffic", &["map", "top", "requests", "metrics"]),
     ("Attach containers by hand", &["attach", "detach", "run", "forward", "env"]),
     ("Maintain a region", &["drain", "region", "rotate-keys", "reset"]),

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::host_facts::{read_facts, watch_host};
 use crate::agent::{Registry, RunningLoop, core_findings};
 use crate::api::Features;
+use crate::catalog;
 use crate::certificates::clocks;
 use crate::certificates::{Certificates, Issuer};
 use crate::config::Config;
@@ -152,6 +153,7 @@ where
         issuer: Issuer::start(&handle, &mut registry, certificates),
         paths: Paths::start(&handle, &mut registry, &kernel, &config, links, &identity),
         traffic: traffic::start(&handle, &mut registry, &kernel),
+        catalog: catalog::start(&handle, &mut registry, &config),
         failures,
         findings: registry.findings.clone(),
         handle,

@@ -29,6 +29,7 @@ use super::log::LogArgs;
 use super::service::{self, Inherited};
 use crate::agent::{Handle, interval};
 use crate::api::{Api, ApiState};
+use crate::catalog;
 use crate::certificates::{self, Certificates};
 use crate::config::{Config, Gossip};
 use crate::dns::FdStore;
@@ -118,7 +119,7 @@ async fn serve(
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
     let agent = super::start((*config).clone(), seams).await?;
     agent.handle.metrics.set_engine(engine.clone());
-    findings::report(&agent.findings, config.clone(), engine);
+    findings::report(&agent.findings, config.clone(), engine.clone());
     let (runtime_networks, follow_networks) =
         networks::follow(config.clone(), agent.handle.clone(), &agent.findings);
     let api = ApiState {
@@ -132,6 +133,7 @@ async fn serve(
     };
     let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
     tasks.spawn(follow_networks);
+    tasks.spawn(catalog::serve(agent.catalog.clone(), engine));
     tasks.spawn(carry_packets(agent.handle.clone(), agent.kernel.clone(), wire.links()));
     let mut joins = JoinSet::new();
     joins.spawn(answer_joining_hosts(wire.clone(), agent.handle.clone(), certificates));

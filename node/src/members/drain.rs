@@ -11,12 +11,13 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use netplumb::kernel::Kernel;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::replicas::{Prospect, has_stable_address, successors};
 use crate::agent::{
     AgentState, Confirmations, Handle, HostRequest, ask_network, confirm_change, lost_at_restart,
 };
+use crate::catalog::wait_for_proxies;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::{Entry, ItemId};
@@ -26,6 +27,9 @@ use crate::host::projection::{PATIENCE, Readiness};
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two checks. It also lets connections arrive that were on their way when their host confirmed.
 const INTERVAL: Duration = Duration::from_millis(50);
+/// The time that each later step has even if the wait for a required successor has used up the timeout. A shorter timeout
+/// shortens it. Other drains never take longer than their timeout, because scripts rely on that.
+const OWN_TIME: Duration = Duration::from_secs(10);
 
 /// How to drain.
 #[derive(Debug, Clone, Copy)]
@@ -146,7 +150,13 @@ impl<K: Kernel> Drain<'_, K> {
 
     /// Stops new connections to one container, and waits for its last answers.
     async fn finish(&self, entries: &[Entry], mut notes: Vec<String>) -> Result<DrainOutcome, Error> {
-        let confirmations = publish(self.handle, entries, true).await?;
+        let mut confirmations = publish(self.handle, entries, true).await?;
+        match timeout_at(self.deadline_of_step(), wait_for_proxies(self.handle, entries)).await {
+            Ok(failures) => confirmations.extend(failures),
+            Err(_) => notes.push(
+                "the time was up before the proxies that read the catalog had dropped its routes".to_owned(),
+            ),
+        }
 
         let state = self.handle.snapshot();
         for entry in entries {
@@ -158,6 +168,15 @@ impl<K: Kernel> Drain<'_, K> {
             tracing::debug!(container = %entry.container, ?notes, "drained");
         }
         Ok(DrainOutcome { confirmations, notes })
+    }
+
+    /// When a step has to end that begins now, after the wait for successors.
+    fn deadline_of_step(&self) -> Instant {
+        let deadline = self.started + self.options.timeout;
+        if self.options.requires_successor {
+            return deadline.max(Instant::now() + self.options.timeout.min(OWN_TIME));
+        }
+        deadline
     }
 
     /// Why clients may notice that a drained member stops.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use gossip::Limit;
 use gossip::id::{HostId, MemberId};
+use gossip::{Limit, View};
 use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::{FindingSlot, Handle, HostRequest, Registry, Responder};
+use crate::catalog::reading_hosts;
 use crate::dns::ReachableNames;
 use crate::finding::Finding;
 use crate::host::HostState;
@@ -60,10 +61,18 @@ impl Starts {
 
     /// Call this in the change that makes a member ready.
     pub(super) fn follow(&self, local: &mut HostState, entry: &Entry) {
-        if ReachableNames::of(local).concern(entry) && self.0.send(entry.clone()).is_ok() {
+        if reports_start_and_stop(&ReachableNames::of(local), &local.view, entry)
+            && self.0.send(entry.clone()).is_ok()
+        {
             local.journal_mut().set_silent(&entry.member, true);
         }
     }
+}
+
+/// Whether a member is published as starting and as stopping. Only balancers and the catalog's readers need that.
+pub(crate) fn reports_start_and_stop(stable: &ReachableNames, view: &View, entry: &Entry) -> bool {
+    stable.concern(entry)
+        || (entry.placement.is_none() && reading_hosts(view, entry.network).next().is_some())
 }
 
 async fn list<K: Kernel>(

@@ -7,6 +7,7 @@ use gossip::record::{MemberState, PublicKey};
 
 use super::add::{address_requirement, check_accepts_members};
 use super::attach::{EndpointBinding, MemberSpec, Reservation, web};
+use super::listeners::reports_start_and_stop;
 use crate::dns::ReachableNames;
 use crate::error::Error;
 use crate::host::HostState;
@@ -106,7 +107,7 @@ pub(super) fn bind_endpoint(
     let endpoint = RuntimeEndpoint::Created { id: binding.endpoint, sandbox: binding.sandbox };
     let mut entry = Entry { endpoint: Some(endpoint), ..entry };
     // Until the watcher can ask Docker whether the container has a health check.
-    entry.discovery.starting = ReachableNames::of(local).concern(&entry);
+    entry.discovery.starting = reports_start_and_stop(&ReachableNames::of(local), &local.view, &entry);
     local.change_entry(entry.clone());
     Ok(entry)
 }

@@ -4,6 +4,7 @@
 
 mod backlog;
 mod member;
+mod sharing;
 mod survey;
 
 use std::collections::BTreeMap;
@@ -24,9 +25,11 @@ use crate::agent::FindingSlot;
 use crate::api::ApiState;
 use crate::error::{Error, ErrorKind};
 use crate::finding::{Finding, Impact};
-use crate::host::model::{Entry, Journal, RuntimeLabels};
+use crate::host::model::{Entry, Journal, LabelHashes, RuntimeLabels};
+use crate::members::listeners::reports_start_and_stop;
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
+use sharing::{LabelSharing, label_hash};
 use survey::{Survey, Surveyed};
 
 /// The shortest and the usual delay before connecting again to a runtime that does not respond.
@@ -63,6 +66,7 @@ pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
         };
         tracing::debug!("cannot watch containers: {error}");
         watcher.findings.clear();
+        watcher.api.agent.catalog.local.report(&watcher.socket, Vec::new());
         // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
         // would lose its address.
         let is_unidentified = |entry: &Entry| entry.endpoint_id().is_some() && !entry.is_identified();
@@ -197,12 +201,15 @@ impl Watcher {
             })
         }));
         self.findings.set(findings);
+        let running = self.survey.containers.values().filter_map(|surveyed| surveyed.running.clone());
+        self.api.agent.catalog.local.report(&self.socket, running.collect());
         self.route_check.report(&self.socket, self.survey.bridge_choices());
         let (mut inventory, before) =
             (self.survey.inventory(&self.api.config.region), journal.host.inventories.get(&self.socket));
         // A container that could not be inspected may be the last one of an image that cannot be read again.
         if self.failed.keys().any(|id| !self.survey.containers.contains_key(id)) {
             inventory.image_labels.extend(before.image_labels.clone());
+            inventory.image_label_hashes.extend(before.image_label_hashes.clone());
         }
         if inventory == before {
             return Ok(());
@@ -252,9 +259,11 @@ impl Watcher {
         let attached = if joins { self.attach(container, &labels).await } else { Ok(()) };
         for entry in self.members(container) {
             let mut spec = current_spec(&entry, container, &labels)?;
-            let (is_balanced, of) = (self.api.state.borrow().stable.concern(&entry), &mut spec.discovery);
-            of.stopping = self.stopping.get(id).copied().unwrap_or(of.stopping) && is_balanced;
-            of.starting &= is_balanced;
+            let state = self.api.agent.handle.snapshot();
+            let is_reported = reports_start_and_stop(&state.stable, &state.view, &entry);
+            let of = &mut spec.discovery;
+            of.stopping = self.stopping.get(id).copied().unwrap_or(of.stopping) && is_reported;
+            of.starting &= is_reported;
             if (&spec.container, &spec.discovery) != (&entry.container, &entry.discovery) {
                 self.api.agent.members.identify_member(&entry.member, spec).await?;
             }
@@ -272,10 +281,35 @@ impl Watcher {
         let known = self.api.state.borrow().journal.host.inventories.image_labels(&container.image).cloned();
         let of_image =
             self.runtime.engine.image_labels(&container.image, &container.config.labels, known).await?;
-        let inode = netplumb::netns::inode_of_process(container.state.pid);
-        let surveyed = Surveyed { container, of_image, inode };
+        let image_hashes = self.image_hashes(&container).await?;
+
+        let mut surveyed = Surveyed { container, of_image, image_hashes, running: None };
+        if let Some(inode) = netplumb::netns::inode_of_process(surveyed.container.state.pid) {
+            let own = surveyed.own_labels();
+            let sharing = LabelSharing {
+                settings: &self.api.config.catalog,
+                own: &own,
+                of_image: surveyed.image_hashes.as_ref(),
+            };
+            surveyed.running = Some(Arc::new(sharing.describe(&surveyed.container, inode)));
+        }
         self.survey.containers.insert(id.to_owned(), surveyed.clone());
         Ok(surveyed)
+    }
+
+    /// The labels of a container's image. None if the image is missing, or if the container has no label for the catalog.
+    async fn image_hashes(&self, container: &Container) -> Result<Option<LabelHashes>, Error> {
+        if !container.config.labels.keys().any(|key| self.api.config.catalog.shares(key)) {
+            return Ok(None);
+        }
+        let known =
+            self.api.state.borrow().journal.host.inventories.image_label_hashes(&container.image).cloned();
+        if known.is_some() {
+            return Ok(known);
+        }
+
+        let labels = self.runtime.engine.all_image_labels(&container.image).await?;
+        Ok(labels.map(|labels| labels.iter().map(|(key, value)| label_hash(key, value)).collect()))
     }
 
     /// The members of a container. A container that shares another container's namespace has no members of its own.

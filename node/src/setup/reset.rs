@@ -66,6 +66,7 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
         engine.shut_down()?;
     }
     gone(std::fs::remove_dir_all(crate::runtimes::cni::deferred::directory(&config.socket())))?;
+    crate::catalog::remove_files(&config.run_dir)?;
     clear(&config.run_dir)?;
     for file in config.cdi.iter().chain(&config.docker.plugin) {
         gone(std::fs::remove_file(file).and_then(|()| sync_name(file)))?;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use netplumb::kernel::Kernel;
 use netplumb::sockets::ServedConnection;
@@ -11,10 +10,6 @@ use tokio::time::{Instant, sleep};
 use super::{Drain, INTERVAL};
 use crate::host::model::Entry;
 use crate::text::count;
-
-/// The time that this step has even if the wait for a required successor has used up the timeout. A shorter timeout shortens
-/// it. Other drains never take longer than their timeout, because scripts rely on that.
-const OWN_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientConnection {
@@ -50,11 +45,7 @@ pub(super) async fn wait<K: Kernel>(drain: &Drain<'_, K>, entry: &Entry) -> Opti
         return None;
     }
     let container = &entry.container;
-    let timeout = drain.options.timeout;
-    let mut deadline = drain.started + timeout;
-    if drain.options.requires_successor {
-        deadline = deadline.max(Instant::now() + timeout.min(OWN_TIME));
-    }
+    let deadline = drain.deadline_of_step();
 
     let mut connections = OpenConnections::default();
     loop {

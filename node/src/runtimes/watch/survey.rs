@@ -2,12 +2,14 @@
 //! Pure.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
 
 use super::member::NETWORK;
+use crate::catalog::LocalContainer;
 use crate::finding::{Finding, Impact};
-use crate::host::model::{Entry, Inventory, Journal, RuntimeLabels};
+use crate::host::model::{Entry, Inventory, Journal, LabelHashes, RuntimeLabels};
 use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
@@ -29,8 +31,10 @@ pub(super) struct Surveyed {
     pub(super) container: Container,
     /// The labels that warren reads of its image, if they are known.
     pub(super) of_image: Option<RuntimeLabels>,
-    /// The inode of its network namespace, while it runs.
-    pub(super) inode: Option<u64>,
+    /// All labels of its image, if the catalog needs them and they are known.
+    pub(super) image_hashes: Option<LabelHashes>,
+    /// None unless it runs.
+    pub(super) running: Option<Arc<LocalContainer>>,
 }
 
 impl Surveyed {
@@ -45,6 +49,9 @@ impl Survey {
         for surveyed in self.containers.values() {
             let (container, labels) = (&surveyed.container, surveyed.own_labels());
             inventory.image_labels.extend(surveyed.of_image.clone().map(|of| (container.image.clone(), of)));
+            if let Some(hashes) = &surveyed.image_hashes {
+                inventory.image_label_hashes.insert(container.image.clone(), hashes.clone());
+            }
             let spec =
                 labels::compose_service(&labels).and_then(|_| labels::naming(container.name(), &labels).ok());
             let Some((spec, project)) = spec.as_ref().and_then(|s| Some((s, s.discovery.project.as_ref()?)))
@@ -68,10 +75,10 @@ impl Survey {
 
     pub(super) fn bridge_choices(&self) -> BridgeChoices {
         let mut choices = BridgeChoices::new();
-        for Surveyed { container, inode, .. } in self.containers.values() {
-            let Some(inode) = inode else { continue };
+        for Surveyed { container, running, .. } in self.containers.values() {
+            let Some(running) = running else { continue };
             let private_networks = self.endpoints(container).count();
-            *choices.entry(*inode).or_default() |=
+            *choices.entry(running.inode).or_default() |=
                 private_networks > 0 && container.networks().len() > private_networks;
         }
         choices
