@@ -44,6 +44,11 @@ pub fn ask(
     on.write_all(head.as_bytes())?;
     // Ignore write errors, because the server may reject the body without reading it.
     let _ = on.write_all(body);
+    read_response(on)
+}
+
+/// Reads a response that ends with its connection.
+pub fn read_response(mut on: impl Read) -> io::Result<Response> {
     let mut bytes = Vec::new();
     match on.read_to_end(&mut bytes) {
         // A server that leaves the body unread resets the connection after responding.

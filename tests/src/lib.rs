@@ -10,6 +10,7 @@
 pub mod breakage;
 pub mod bulk;
 pub mod calendar;
+pub mod catalog;
 pub mod chaos;
 pub mod cli;
 pub mod container;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use crate::cli::Outcome;
+use crate::internet::HomeSite;
 use crate::lab::Lab;
 use crate::machine::cgroup::Cgroup;
 use crate::machine::child_of;
@@ -103,8 +104,21 @@ impl Server {
 
     /// Sets the address that the server gets from its next boot on.
     pub fn set_address(&self, address: Ipv4Addr) {
+        self.write_network(address, Ipv4Addr::new(192, 0, 2, 254));
+    }
+
+    /// Moves the server behind a site's NAT, and boots it there.
+    #[track_caller]
+    pub fn move_to(&mut self, site: &HomeSite) {
+        self.shut_down();
+        self.switch = site.lan.netns().clone();
+        self.write_network(Ipv4Addr::new(192, 168, 1, 100 + self.number), Ipv4Addr::new(192, 168, 1, 1));
+        self.boot();
+    }
+
+    fn write_network(&self, address: Ipv4Addr, gateway: Ipv4Addr) {
         let network = format!(
-            "[Match]\nName=lan0\n[Network]\nAddress={address}/24\nGateway=192.0.2.254\nLinkLocalAddressing=no\n\
+            "[Match]\nName=lan0\n[Network]\nAddress={address}/24\nGateway={gateway}\nLinkLocalAddressing=no\n\
              IPv6AcceptRA=no\nKeepConfiguration=no\n"
         );
         self.write("/etc/systemd/network/10-lan.network", &network);

@@ -5,6 +5,7 @@ mod deploys;
 mod from;
 mod limits;
 mod links;
+mod stacks;
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};

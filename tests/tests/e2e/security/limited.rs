@@ -200,6 +200,25 @@ fn a_limited_host_fixes_no_setting_for_good() {
 }
 
 #[test]
+fn a_limited_host_opens_no_internal_network() {
+    let scene = Scene::new();
+    let Scene { a, b, agent, .. } = &scene;
+    a.shell("warren network update backup --internal").ok();
+
+    let off = Some(Toggle { counter: 1_000_000, disabled: true });
+    let opened =
+        NetworkRecord { internal: off, forwarding: off, ..agent.records.networks[&id("backup")].clone() };
+    scene.publish(vec![Record::Network(id("backup"), opened)]);
+    for host in [a, b] {
+        let network = json(host, "network inspect backup");
+        assert!(
+            network["internal"] == true && network["forward"] == false,
+            "only the other setting counts: {network}"
+        );
+    }
+}
+
+#[test]
 fn a_limited_host_takes_no_stable_address_from_another_network() {
     let scene = Scene::new();
     let Scene { a, prod: [db, _], backup: [store, copy], .. } = &scene;

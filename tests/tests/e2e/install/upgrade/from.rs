@@ -52,6 +52,11 @@ mod v0_5_0 {
     }
 
     #[test]
+    fn an_old_host_is_named_for_the_catalog_and_internal_networks() {
+        upgrade::stacks::name_and_upgrade(Release::V0_5_0);
+    }
+
+    #[test]
     fn an_old_host_follows_heirs_and_is_readmitted() {
         upgrade::absence::come_and_go_beside(Release::V0_5_0);
     }

@@ -1,0 +1,124 @@
+//! The catalog while containers, agents and hosts come and go.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::net::UnixStream;
+
+use serde_json::Value;
+use tests::catalog::{CatalogClient, socket};
+use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::load::Backend;
+use tests::{Lab, eventually, seconds, want};
+
+use super::{reader, serve};
+use crate::runtimes::shop::Shop;
+
+/// Reads events until one has this action and container.
+#[track_caller]
+fn wait_for_event(events: &mut BufReader<UnixStream>, action: &str, name: &str) {
+    for line in events.lines() {
+        let line = line.unwrap_or_else(|error| panic!("no {action} for {name}: {error}"));
+        let event: Value = serde_json::from_str(&line).unwrap_or_default();
+        if event["Action"] == action && event["Actor"]["Attributes"]["name"] == name {
+            return;
+        }
+    }
+    panic!("the events have ended before {action} for {name}");
+}
+
+#[test]
+fn each_change_of_a_container_is_an_event() {
+    let lab = Lab::new("catalog-events");
+    let shop = Shop::start(&lab, &[]);
+    let catalog = reader(&shop);
+    let mut events = BufReader::new(catalog.send("GET /v1.24/events"));
+    eventually(seconds(10), "Docker's host knows of the reader", || {
+        let report = shop.host.shell("warren catalog client");
+        want(report.stdout.contains("run this command on a"), report)
+    });
+
+    shop.start_container("slow", "");
+    wait_for_event(&mut events, "start", "slow");
+    assert_eq!(catalog.list()[0]["Status"], "Up (health: starting)");
+    assert!(shop.other.shell("warren catalog slow").stdout.contains("does not listen yet"));
+    let server = Backend::start(&shop.docker.container("slow"), 8080);
+    wait_for_event(&mut events, "health_status: healthy", "slow");
+
+    // prometheus#10141
+    serve(&shop.docker, "sidecar", "--network container:slow");
+    wait_for_event(&mut events, "start", "sidecar");
+    shop.run("rename sidecar helper").ok();
+    wait_for_event(&mut events, "start", "helper");
+    shop.run("rm -f helper").ok();
+    wait_for_event(&mut events, "die", "helper");
+    drop(server);
+
+    // traefik#13341
+    serve(&shop.docker, "late", "");
+    shop.run("network connect shop late").ok();
+    wait_for_event(&mut events, "start", "late");
+    assert_eq!(catalog.names(), ["late", "slow"]);
+
+    // This reader follows the events, but does not read the list again.
+    let drain = shop.host.shell("warren drain late");
+    assert!(drain.code == 7 && format!("{drain:?}").contains("client has not read the catalog"), "{drain:?}");
+    assert_eq!(catalog.names(), ["slow"]);
+    shop.host.shell("warren drain late").ok();
+
+    // docker-socket-proxy#62: the stream is older than the timeout for idle connections by now.
+    shop.host.kill_agent();
+    wait_for_event(&mut events, "die", "slow");
+    shop.host.restart_agent();
+    wait_for_event(&mut events, "start", "slow");
+}
+
+#[test]
+fn the_list_stays_whole_while_agents_restart() {
+    let lab = Lab::new("catalog-restart");
+    let shop = Shop::start(&lab, &["--live-restore"]);
+    serve(&shop.docker, "blog", "--network shop -l traefik.enable=true");
+    let catalog = reader(&shop);
+    catalog.wait_for(&["blog"]);
+
+    // The other agent cannot be asked.
+    shop.host.stop_agent();
+    shop.other.stop_agent();
+    let waiting = catalog.send("GET /_ping");
+    shop.other.start_agent();
+    assert_eq!(tests::http::read_response(waiting).unwrap().body, "OK", "a call waits for the next agent");
+    assert_eq!(catalog.names(), ["blog"]);
+
+    // The other agent cannot ask Docker.
+    shop.docker.stop_daemon();
+    shop.host.restart_agent();
+    shop.other.wait_hosts(2);
+    shop.other.kill_agent();
+    shop.other.restart_agent();
+    assert_eq!(catalog.list()[0]["Labels"]["traefik.enable"], "true");
+
+    shop.docker.start_daemon();
+    serve(&shop.docker, "wiki", "--network shop");
+    catalog.wait_for(&["blog", "wiki"]);
+
+    shop.client.detach("shop").ok();
+    eventually(seconds(10), "the labels go with the last reader", || {
+        want(!shop.other.socket().with_file_name("catalog.json").exists(), ())
+    });
+}
+
+#[test]
+fn a_socket_that_cannot_be_created_is_a_finding() {
+    let lab = Lab::new("catalog-socket");
+    let host = lab.host("a");
+    let obstacle = socket(&host).join("file");
+    fs::create_dir_all(&obstacle).unwrap();
+    host.restart_agent();
+    wait_for_finding(&host, ("catalog-unavailable", "remove what is in the way"), seconds(10));
+
+    // An empty directory is what Docker leaves if it has to mount a missing socket.
+    fs::remove_dir(obstacle).unwrap();
+    host.stop_agent();
+    host.restart_agent();
+    wait_for_no_finding(&host, "catalog-unavailable", seconds(10));
+    assert_eq!(CatalogClient::new(&host, host.netns()).call("GET /_ping").body, "OK");
+}
