@@ -13,7 +13,7 @@ COMMIT_SEED = $(shell echo $$((0x$$(git rev-parse HEAD | cut -c1-7))))
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-server server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack e2e-server server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -34,7 +34,7 @@ test-all: ## every test, including those that CI leaves out; needs root
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0} \
-	  'make e2e-'{podman-network,newest-docker,orchestrators,server} 'make e2e-kernel SUITES='{suites,links,tables} \
+	  'make e2e-'{podman-network,newest-docker,orchestrators,stack,server} 'make e2e-kernel SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES=clock' \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; $(LIST_SKIPS); exit $$code
 
@@ -74,6 +74,11 @@ e2e-podman-network: ## warren as a network of Podman, in a Debian 13 root
 e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs micromamba [MATCH=::nomad::]
 	@.ci/deps test
 	@$(if $(OLD_HOSTS),WARREN_PREVIOUS_BIN=$$(.ci/release)) THREADS=1 VERBOSE=1 CARGO="$(CARGO)" .ci/orchestrators .ci/tests orchestrators
+
+e2e-stack: ## real Traefik, Prometheus and Compose; needs micromamba and root [MATCH=::traefik::]
+	@.ci/deps stack
+	@.ci/server-root >/dev/null
+	@THREADS=$(or $(THREADS),2) CARGO="$(CARGO)" .ci/stack .ci/tests stack
 
 e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; needs root [MATCH=::life::]
 	@.ci/deps test
@@ -148,13 +153,13 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,churn,convergence,datapath,deploy,dns,growth,paths,runtimes,simulation,tables,wear (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,growth,paths,runtimes,simulation,tables,wear (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
 	@$(if $(findstring paths,$(ONLY)),[ -x target/nebula/root/usr/bin/nebula ] || .ci/unpack-unstable target/nebula nebula)
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))
-	target/release/warren-bench $(ONLY)
+	$(if $(findstring catalog,$(ONLY)),.ci/stack) target/release/warren-bench $(ONLY)
 
 bench-kernel: ## the attach benchmark on kernel WireGuard, native or in QEMU
 	$(CARGO) build --release -p node -p bench --bin warren --bin warren-bench

@@ -12,6 +12,7 @@ mod allocation;
 mod attach;
 mod baseline;
 mod boot;
+mod catalog;
 mod churn;
 mod convergence;
 mod datapath;
@@ -39,12 +40,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 16] = [
+const BENCHES: [&str; 17] = [
     "agent",
     "allocation",
     "attach",
     "audit",
     "boot",
+    "catalog",
     "churn",
     "convergence",
     "datapath",
@@ -100,6 +102,13 @@ fn main() -> ExitCode {
         report::machine(&target);
         if let Err(error) = report_rows(&target, "boot", &boot::measure()) {
             eprintln!("boot: not measured: {error}");
+            return ExitCode::FAILURE;
+        }
+    }
+    if wanted("catalog") {
+        report::machine(&target);
+        if let Err(error) = catalog::measure().and_then(|rows| report_rows(&target, "catalog", &rows)) {
+            eprintln!("catalog: not measured: {error}");
             return ExitCode::FAILURE;
         }
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod catalog;
 mod datapath;
 mod dns;
 mod faults;
@@ -12,5 +13,6 @@ mod region;
 mod runtimes;
 mod security;
 mod server;
+mod stack;
 mod tables;
 mod years;

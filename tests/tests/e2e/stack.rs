@@ -1,0 +1,4 @@
+//! The programs of people's stacks, unchanged. Comments name the public reports about other products that a check repeats.
+
+mod guide;
+mod traefik;
