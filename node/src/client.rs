@@ -40,6 +40,11 @@ impl Client {
         Client { socket, timeout: TIMEOUT, patience: Duration::ZERO }
     }
 
+    /// The agent's run directory, in which its socket is.
+    pub fn run_dir(&self) -> PathBuf {
+        self.socket.canonicalize().as_ref().unwrap_or(&self.socket).with_file_name("")
+    }
+
     /// Gives up on a request after this time.
     pub fn within(self, timeout: Duration) -> Client {
         Client { timeout, ..self }

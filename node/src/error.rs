@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::text::{printable, quotable};
 
 /// Why a request or a command failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
     /// Determines the exit code, the HTTP status and the CNI error code.
@@ -16,6 +16,7 @@ pub struct Error {
     /// What to do next.
     pub hint: Option<String>,
     /// Set if a command on another host decides by this error what to try next.
+    #[serde(skip)]
     pub code: Option<ErrorCode>,
 }
 
@@ -39,7 +40,7 @@ impl ErrorCode {
 }
 
 /// Kinds of errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ErrorKind {
     /// The request is invalid.
     Invalid,

@@ -30,10 +30,17 @@ pub fn drop_all(empty: &Path) -> io::Result<()> {
     raise_fd_limit()?;
     // In a static binary, random numbers come from /dev/urandom. The first one opens that file for good.
     let _: u8 = rand::random();
-    let root = rustix::process::geteuid().is_root();
-    if root {
+    if rustix::process::geteuid().is_root() {
         enter_nowhere(empty)?;
     }
+    become_unprivileged(None)
+}
+
+/// Like [`drop_all`], but keeps the file system, and joins `group`.
+///
+/// # Errors
+/// The kernel refuses one of the calls.
+pub fn become_unprivileged(group: Option<u32>) -> io::Result<()> {
     set_no_new_privs(true)?;
     for capability in CapabilitySet::all() {
         match remove_capability_from_bounding_set(capability) {
@@ -42,8 +49,8 @@ pub fn drop_all(empty: &Path) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
-    if root {
-        take_own_user(std::process::id())?;
+    if rustix::process::geteuid().is_root() {
+        take_own_user(std::process::id(), group.map(Gid::from_raw).as_slice())?;
     }
     clear_ambient_capability_set()?;
     let none = CapabilitySet::empty();
@@ -73,11 +80,11 @@ fn enter_nowhere(empty: &Path) -> io::Result<()> {
 
 /// Switches to a dedicated user and group id. Keeps the current user if the user namespace maps neither id range; once
 /// its capabilities are dropped, the process has no privileges in that namespace.
-fn take_own_user(process: u32) -> io::Result<()> {
+fn take_own_user(process: u32, groups: &[Gid]) -> io::Result<()> {
     let mut changed = Ok(());
     for id in [FIRST_ID + process, FIRST_ID_16 + process % 14] {
         let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
-        changed = set_thread_groups(&[])
+        changed = set_thread_groups(groups)
             .and_then(|()| set_thread_res_gid(group, group, group))
             .and_then(|()| set_thread_res_uid(user, user, user));
         if changed.is_ok() {

@@ -145,6 +145,8 @@ pub fn call(
         address: what.address,
         ports: what.ports,
         forward: what.forward.map(|forward| forward == Switch::On),
+        dotted_names: Vec::new(),
+        exposed: false,
         balance: what.balance,
         is_starting: false,
         placement: None,

@@ -3,6 +3,7 @@
 mod absent;
 mod entry;
 mod former_addresses;
+mod forward;
 mod inventory;
 mod invitations;
 mod item;
@@ -13,6 +14,7 @@ mod removals;
 pub use absent::AbsentHost;
 pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
+pub use forward::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 pub use inventory::{Inventories, Inventory, LabelHashes, RuntimeLabels};
 pub use invitations::{INVITATION_LIFETIME_MAX, Invitations, OpenInvitation};
 pub use item::{HostItem, HostItems, Item, ItemFile, ItemId};

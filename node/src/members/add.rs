@@ -118,7 +118,16 @@ fn discovery(options: &AttachOptions) -> Discovery {
     // A placement is pending until its orchestrator reports on it.
     let unhealthy = options.placement.is_some();
     let starting = options.is_starting || unhealthy;
-    Discovery { aliases: options.aliases.clone(), plain, stable, starting, unhealthy, ..Discovery::default() }
+    Discovery {
+        aliases: options.aliases.clone(),
+        dotted_names: options.dotted_names.clone(),
+        exposed: options.exposed,
+        plain,
+        stable,
+        starting,
+        unhealthy,
+        ..Discovery::default()
+    }
 }
 
 fn resolv_conf(options: &AttachOptions) -> Option<PathBuf> {

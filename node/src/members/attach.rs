@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
-use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
+use gossip::id::{AppId, DomainName, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::port::{PORTS_MAX, Port};
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
@@ -95,6 +95,13 @@ pub struct AttachOptions {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<schema::Name>")]
     pub aliases: Vec<Name>,
+    /// More names that have dots. They resolve if the network lists their domain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<String>")]
+    pub dotted_names: Vec<DomainName>,
+    /// Whether the member stands for a service outside of containers, as for `warren expose`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exposed: bool,
     /// "always" gives the member's app a stable address in any network. False keeps the member's names resolving to
     /// containers in a network with stable addresses. Default: true, which follows the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -128,6 +135,8 @@ impl AttachOptions {
             stable_name: None,
             placement: None,
             aliases: Vec::new(),
+            dotted_names: Vec::new(),
+            exposed: false,
             balance: None,
             is_starting: false,
             warnings: Vec::new(),

@@ -46,6 +46,9 @@ pub struct Discovery {
     /// Whether it reads the catalog.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_catalog: bool,
+    /// Whether it stands for a service outside of containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exposed: bool,
 }
 
 impl Discovery {

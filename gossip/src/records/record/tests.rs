@@ -174,6 +174,7 @@ fn the_longest_member_fits() {
         stable: true,
         has_volume: true,
         reads_catalog: true,
+        exposed: true,
     };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);

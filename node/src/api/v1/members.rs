@@ -88,6 +88,9 @@ pub struct MemberRow {
     #[serde(default)]
     #[schemars(with = "Vec<schema::Name>")]
     pub aliases: Vec<Name>,
+    /// Whether it stands for a service outside of containers.
+    #[serde(default)]
+    pub exposed: bool,
     /// The container's name; null for members of other hosts.
     pub container: Option<String>,
     /// The interface in the container; null for members of other hosts.
@@ -164,6 +167,7 @@ pub(crate) async fn list(
             starting: flags.starting,
             listens: listening.get(member).map(listeners::written),
             aliases: record.discovery.aliases.clone(),
+            exposed: record.discovery.exposed,
             container: own.map(|e| e.container.clone()),
             ifname: own.map(|e| e.ifname.clone()),
         }

@@ -10,7 +10,7 @@ use gossip::record::NetworkRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{AbsentHost, Entry, FormerAddresses, Inventories, Invitations, LearnedPaths, Removals};
+use super::{AbsentHost, Entry, FormerAddresses, Forward, Inventories, Invitations, LearnedPaths, Removals};
 use crate::host::policy::{Denials, Enforcement, Rulebook};
 
 /// A part of the journal.
@@ -56,6 +56,8 @@ pub struct HostItems {
     pub enforced: Arc<BTreeMap<NetworkId, Enforcement>>,
     /// The traffic that this host's members have denied.
     pub denials: Denials,
+    /// The forwards that were stored with `-d`, by id.
+    pub forwards: Arc<BTreeMap<String, Forward>>,
 }
 
 impl HostItems {
@@ -74,6 +76,7 @@ impl HostItems {
             (ItemFile::RULES_COPY, &mut self.rules_copy),
             (ItemFile::ENFORCED, &mut self.enforced),
             (ItemFile::DENIALS, &mut self.denials),
+            (ItemFile::FORWARDS, &mut self.forwards),
         ]
     }
 
@@ -122,6 +125,8 @@ impl ItemFile {
     pub const OF_RULES: [Self; 3] = [Self::RULES, Self::RULES_COPY, Self::ENFORCED];
     /// For [`HostItems::former_addresses`].
     pub const FORMER_ADDRESSES: Self = Self { name: "former-addresses.json", is_essential: false };
+    /// For [`HostItems::forwards`].
+    pub const FORWARDS: Self = Self { name: "forwards.json", is_essential: true };
     const INHERITED: Self = Self { name: "inherited.json", is_essential: false };
     const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };
     /// For [`HostItems::paths`].
