@@ -7,6 +7,7 @@
 //! | containers that are starting | `listeners` |
 //! | containers that will end | `drain`, `replicas`, `stopping` |
 //! | containers that have ended | `containers`, `departures` |
+//! | members without a container: `warren forward` and `warren expose` | `forwards` |
 //! | lost addresses, lost journal entries, new keys | `reallocate`, `recover`, `keys` |
 
 mod add;
@@ -18,6 +19,7 @@ mod departures;
 mod drain;
 mod endpoints;
 mod findings;
+pub(crate) mod forwards;
 mod keys;
 pub(crate) mod listeners;
 mod reallocate;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::agent::{Findings, Handle};
 use crate::catalog::Catalog;
 use crate::certificates::Issuer;
+use crate::members::forwards::Forwards;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
@@ -38,6 +39,8 @@ pub struct Features<K, S> {
     pub traffic: Arc<Observer>,
     /// Lists the containers of all hosts for proxies.
     pub(crate) catalog: Arc<Catalog>,
+    /// Keeps `warren forward -d` and `warren expose -d` running.
+    pub(crate) forwards: Arc<Forwards>,
     /// Notices connections that keep failing.
     pub(crate) failures: FailureWatch,
     /// What the features find wrong.

@@ -10,8 +10,8 @@ use axum::http::StatusCode;
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
 use super::v1::{
-    catalog, diagnose, drain, findings, hosts, invitations, map, members, names, networks, region, reset,
-    rotate_keys, rules, status, traffic,
+    catalog, diagnose, drain, findings, forwards, hosts, invitations, map, members, names, networks, region,
+    reset, rotate_keys, rules, status, traffic,
 };
 use super::{ApiState, openapi, page};
 use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
@@ -37,6 +37,7 @@ pub(super) fn private() -> ApiRouter<ApiState> {
         .merge(trust_routes())
         .merge(traffic_routes())
         .merge(catalog_routes())
+        .merge(forward_routes())
         .merge(host_routes())
         .api_route("/metrics", get_with(metrics, metrics_operation))
         .api_route(
@@ -271,6 +272,21 @@ fn catalog_routes() -> ApiRouter<ApiState> {
         "Lists the containers of all hosts, each with whether this host's catalog has it, or why not.";
     ApiRouter::new()
         .api_route("/v1/catalog", get_with(catalog::list, operation("listCatalog", about, &[NotFound])))
+}
+
+fn forward_routes() -> ApiRouter<ApiState> {
+    let list =
+        operation("listForwards", "Lists what `warren forward` and `warren expose` run on this host.", &[]);
+    let add = operation(
+        "addForward",
+        "Starts a forward, and keeps it through restarts and reboots. The same request again changes nothing.",
+        &[NotFound, Conflict, PermissionDenied, Unavailable, Timeout, Failed],
+    );
+    let remove =
+        operation("removeForward", "Ends a forward and its connections.", &[NotFound, Unavailable, Failed]);
+    ApiRouter::new()
+        .api_route("/v1/forwards", get_with(forwards::list, list).post_with(forwards::add, add))
+        .api_route("/v1/forwards/{id}", delete_with(forwards::remove, remove))
 }
 
 fn host_routes() -> ApiRouter<ApiState> {

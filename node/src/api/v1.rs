@@ -6,6 +6,7 @@ pub(crate) mod diagnose;
 pub(crate) mod drain;
 pub(crate) mod find;
 pub(crate) mod findings;
+pub(crate) mod forwards;
 pub(crate) mod hosts;
 pub(crate) mod invitations;
 pub(crate) mod lookup;

@@ -192,6 +192,9 @@ fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown,
         systemd::stop(progress)?;
     }
     block_on(networks.finish(&config))?;
+    if let Err(error) = block_on(crate::members::forwards::status::end_all(&config.run_dir))? {
+        networks.leftovers.push(format!("cannot end the forwards: {error}"));
+    }
 
     let mut down = HostDown {
         disconnected: networks.disconnected,

@@ -26,6 +26,7 @@ use crate::dns::{DnsService, DnsSockets};
 use crate::host::model::{Entry, ItemFile, Journal};
 use crate::host::projection::{self, LinkUse, LocalHost};
 use crate::host::{EventKind, EventLog, HostState, Settings};
+use crate::members::forwards::Forwards;
 use crate::members::{KeyRotation, Members, Search, release_dead_entries};
 use crate::metrics::Metrics;
 use crate::networks::NetworkAdmin;
@@ -154,6 +155,7 @@ where
         paths: Paths::start(&handle, &mut registry, &kernel, &config, links, &identity),
         traffic: traffic::start(&handle, &mut registry, &kernel),
         catalog: catalog::start(&handle, &mut registry, &config),
+        forwards: Forwards::start(&handle, &mut registry, &config),
         failures,
         findings: registry.findings.clone(),
         handle,

@@ -140,6 +140,7 @@ async fn serve(
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
     let api = Api::serve(api, socket, http)?;
+    tasks.spawn(agent.forwards.clone().run());
     agent.findings.slot().set(group::share_socket(&config));
     tracing::info!(socket = %config.socket().display(), http = %config.http, wireguard, "serving");
     service::ready(&format!("serving host {} of region {}", config.host, config.region));

@@ -16,6 +16,7 @@ use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
 use crate::error::Error;
 use crate::host::projection;
+use crate::members::forwards::status::{end_all, remove_sockets};
 use crate::store::{self, DirStore, Store as _, gone, sync_name};
 
 /// Removes everything the agent created on this host.
@@ -46,6 +47,11 @@ fn unusable(dir: &Path, error: &io::Error) -> Error {
 async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Result<()> {
     super::orchestrators::remove_entries(config)?;
     let stored = store.load()?;
+    end_all(&config.run_dir).await?;
+    for forward in stored.host.forwards.values() {
+        remove_sockets(forward);
+    }
+
     let engine = Arc::new(engine::find(config, log)?);
     let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())?;
     let mut reconciler = Reconciler::new(kernel.clone());

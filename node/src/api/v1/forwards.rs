@@ -1,0 +1,50 @@
+//! `/v1/forwards`: what `warren forward` and `warren expose` run on this host.
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::NoContent;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::api::ApiState;
+use crate::api::input::{Body, Path};
+use crate::error::Error;
+use crate::host::model::Forward;
+use crate::members::forwards::{ForwardRow, StartedForward};
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(crate) struct ForwardPath {
+    /// The forward's id.
+    id: String,
+}
+
+pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<ForwardRow>> {
+    Json(api.agent.forwards.rows())
+}
+
+pub(crate) async fn add(
+    State(api): State<ApiState>,
+    Body(mut forward): Body<Forward>,
+) -> Result<Json<StartedForward>, Error> {
+    // A network has one id for its forwards, whether it is given by name or by id.
+    if forward.network.name().is_none() {
+        forward.network =
+            api.agent.handle.snapshot().ledger().networks.written(forward.network.id(&api.config.region));
+    }
+
+    // The task goes on if the caller leaves.
+    tokio::spawn(api.agent.forwards.clone().add(forward)).await.map_err(|_| Error::stopping())?.map(Json)
+}
+
+pub(crate) async fn remove(
+    State(api): State<ApiState>,
+    Path(ForwardPath { id }): Path<ForwardPath>,
+) -> Result<NoContent, Error> {
+    tokio::spawn(api.agent.forwards.clone().remove(id.clone())).await.map_err(|_| Error::stopping())??;
+
+    let member = api.state.borrow().journal.live().find(|entry| entry.container == id).cloned();
+    if let Some(member) = member {
+        api.agent.members.clone().detach(member).await?;
+    }
+    Ok(NoContent)
+}

@@ -1,0 +1,220 @@
+//! Keeps the stored forwards running, and follows the processes of all forwards. Those are in `cli/forward`.
+
+mod launch;
+mod report;
+pub(crate) mod status;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use gossip::id::MemberId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub use self::launch::StartedForward;
+use self::launch::launch;
+pub use self::report::ForwardRow;
+use self::status::{ForwardStatus, StatusFile, remove_sockets};
+use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
+use crate::config::Config;
+use crate::error::Error;
+use crate::host::HostState;
+use crate::host::model::{Forward, ItemFile, ItemId};
+
+/// The longest pause between two attempts to start a stored forward.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// The forwards of this host.
+pub(crate) struct Forwards {
+    handle: Handle,
+    run_dir: PathBuf,
+    socket: PathBuf,
+    /// Held while stored forwards are started, added or removed.
+    turn: tokio::sync::Mutex<()>,
+    failures: Mutex<BTreeMap<String, FailedStart>>,
+}
+
+struct FailedStart {
+    error: Error,
+    pause: Duration,
+    retry_at: Instant,
+}
+
+impl Forwards {
+    pub(crate) fn start(handle: &Handle, registry: &mut Registry, config: &Config) -> Arc<Forwards> {
+        let forwards = Arc::new(Forwards {
+            handle: handle.clone(),
+            run_dir: config.run_dir.clone(),
+            socket: config.socket(),
+            turn: tokio::sync::Mutex::default(),
+            failures: Mutex::default(),
+        });
+
+        let source = forwards.clone();
+        registry.findings.add(move |_, _| source.rows().iter().flat_map(ForwardRow::findings).collect());
+        forwards
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.keep_running(), self.follow_processes());
+    }
+
+    fn stored(&self) -> Arc<BTreeMap<String, Forward>> {
+        self.handle.state.borrow().journal.host.forwards.clone()
+    }
+
+    /// The forwards that are stored or running.
+    pub(crate) fn rows(&self) -> Vec<ForwardRow> {
+        let mut rows = BTreeMap::new();
+        for (id, forward) in self.stored().iter() {
+            let error = self.failures.lock().get(id).map(|failure| failure.error.one_line());
+            rows.insert(id.clone(), ForwardRow::stopped(id, forward, error));
+        }
+        for (id, file) in StatusFile::all(&self.run_dir) {
+            if let Some(status) = file.read().filter(|status| status.member.is_some() && file.is_running()) {
+                rows.insert(id.clone(), ForwardRow::running(id, status));
+            }
+        }
+        rows.into_values().collect()
+    }
+
+    /// Starts a forward, and stores it if that works.
+    pub(crate) async fn add(self: Arc<Self>, forward: Forward) -> Result<StartedForward, Error> {
+        let _turn = self.turn.lock().await;
+        let id = forward.id();
+        if let Some(other) = self.stored().get(&id).filter(|other| !other.is_same_as(&forward)) {
+            let command = other.command;
+            let message =
+                format!("{} is stored already, with other ports or options", report::summary(other));
+            return Err(Error::conflict(message)
+                .hint(format!("run `warren {command} rm {id}`, and then name all ports in one command")));
+        }
+
+        let is_new = !self.stored().contains_key(&id);
+        if !is_new && let Some(row) = self.rows().into_iter().find(|row| row.id == id && row.running) {
+            let notes = row.findings().into_iter().map(|finding| finding.message).collect();
+            return Ok(StartedForward { id, changed: false, notes });
+        }
+
+        let started = launch(&self.socket, &forward, is_new).await?;
+        self.failures.lock().remove(&id);
+        self.store(id, Some(forward)).await?;
+        Ok(started)
+    }
+
+    /// Ends a forward, whether it is stored or not.
+    pub(crate) async fn remove(self: Arc<Self>, id: String) -> Result<(), Error> {
+        let _turn = self.turn.lock().await;
+        let stored = self.stored().get(&id).cloned();
+        let file = StatusFile::all(&self.run_dir).remove(&id);
+        if stored.is_none() && file.is_none() {
+            return Err(Error::not_found(format!("this host has no forward {id}"))
+                .hint("GET /v1/forwards lists them"));
+        }
+
+        self.failures.lock().remove(&id);
+        self.store(id.clone(), None).await?;
+        if let Some(file) = file {
+            file.end().await.map_err(|error| Error::failed(format!("cannot end {id}: {error}")))?;
+        }
+        if let Some(forward) = stored {
+            remove_sockets(&forward);
+        }
+        Ok(())
+    }
+
+    async fn store(&self, id: String, forward: Option<Forward>) -> Result<(), Error> {
+        self.handle.change(|local| set_forward(local, id, forward)).await?;
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::FORWARDS)).await.map_err(lost_at_restart)
+    }
+
+    async fn keep_running(&self) {
+        let mut tick = interval(TICK);
+        loop {
+            tick.tick().await;
+            let _turn = self.turn.lock().await;
+            let stored = self.stored();
+
+            let mut missing = BTreeMap::from_iter(stored.iter());
+            for (id, file) in StatusFile::all(&self.run_dir) {
+                // An agent may have died before it could store what it had started.
+                let is_stray =
+                    !stored.contains_key(&id) && file.read().is_some_and(|status| status.is_stored);
+                if is_stray || !file.is_running() {
+                    _ = file.remove();
+                } else {
+                    missing.remove(&id);
+                }
+            }
+
+            missing.retain(|id, _| {
+                self.failures.lock().get(*id).is_none_or(|failure| failure.retry_at <= Instant::now())
+            });
+            join_all(missing.into_iter().map(|(id, forward)| self.restart(id, forward))).await;
+        }
+    }
+
+    async fn restart(&self, id: &str, forward: &Forward) {
+        let result = launch(&self.socket, forward, false).await;
+        let before = self.failures.lock().remove(id);
+        let Err(error) = result else {
+            tracing::info!(id, "started a stored forward");
+            return;
+        };
+
+        if before.as_ref().is_none_or(|failure| failure.error != error) {
+            tracing::warn!(id, "cannot start a stored forward, will retry: {error}");
+        }
+        let pause = before.map_or(TICK, |failure| (2 * failure.pause).min(PAUSE_MAX));
+        self.failures
+            .lock()
+            .insert(id.to_owned(), FailedStart { error, pause, retry_at: Instant::now() + pause });
+    }
+
+    /// Publishes whether the targets are up, and ends the processes whose member was detached.
+    async fn follow_processes(&self) {
+        let mut tick = interval(TICK);
+        loop {
+            tick.tick().await;
+            for (id, file) in StatusFile::all(&self.run_dir) {
+                let Some(status) = file.read().filter(|status| status.member.is_some()) else { continue };
+                let journal = self.handle.state.borrow().journal.clone();
+                let Some(entry) = journal.live().find(|entry| Some(&entry.member) == status.member.as_ref())
+                else {
+                    tracing::debug!(id, "ending a forward that is no member any more");
+                    _ = file.remove();
+                    continue;
+                };
+
+                let is_unhealthy = has_closed_port(&status);
+                if entry.discovery.exposed && entry.discovery.unhealthy != is_unhealthy {
+                    tracing::info!(id, down_targets = ?status.down_targets, "the targets of an exposed service have changed");
+                    let member = entry.member.clone();
+                    // This fails only while the agent stops.
+                    _ = self.handle.change(move |local| set_unhealthy(local, &member, is_unhealthy)).await;
+                }
+            }
+        }
+    }
+}
+
+/// A UDP port does not count: only its clients could show that its target is back.
+fn has_closed_port(status: &ForwardStatus) -> bool {
+    status.forward.ports.iter().any(|port| !port.udp && status.down_targets.contains_key(&port.target_text()))
+}
+
+fn set_unhealthy(local: &mut HostState, member: &MemberId, is_unhealthy: bool) {
+    local.journal_mut().change(member, |entry| entry.discovery.unhealthy = is_unhealthy);
+}
+
+fn set_forward(local: &mut HostState, id: String, forward: Option<Forward>) {
+    let stored = Arc::make_mut(&mut local.journal_mut().host.forwards);
+    match forward {
+        Some(forward) => stored.insert(id, forward),
+        None => stored.remove(&id),
+    };
+}
