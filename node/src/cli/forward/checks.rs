@@ -1,0 +1,245 @@
+//! What a forward may not do, and the mistakes that a new one is checked for.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs as _};
+use std::path::Path;
+
+use gossip::id::IdOrName;
+use gossip::record::MemberState;
+use ipnet::IpNet;
+use netplumb::tables::STABLE_RANGE;
+
+use crate::api::{MemberRow, NetworkDetail, NetworkRow};
+use crate::client::Client;
+use crate::error::Error;
+use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
+use crate::host::policy::RuleMode;
+use crate::host::projection::ula;
+
+const PORTS_MAX: usize = 64;
+/// Amazon's metadata service, which hands out the host's credentials. Its IPv4 address is link-local.
+const METADATA_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+/// Whoever reaches a socket of these programs is root on the host.
+const GUARDED_PROGRAMS: [&str; 5] = ["warren", "docker", "podman", "containerd", "crio"];
+
+/// Checks what does not depend on the region.
+pub(super) fn check_form(forward: &Forward) -> Result<(), Error> {
+    if !(1..=PORTS_MAX).contains(&forward.ports.len()) {
+        return Err(Error::invalid(format!("{} ports are listed", forward.ports.len()))
+            .hint(format!("list 1 to {PORTS_MAX}")));
+    }
+
+    let mut listeners = BTreeSet::new();
+    for port in &forward.ports {
+        let ForwardedPort { listen, target, udp } = port;
+        let private_end = if forward.command == ForwardCommand::Expose { listen } else { target };
+        if is_unix(private_end) || (*udp && (is_unix(listen) || is_unix(target))) {
+            return Err(Error::invalid(format!("{} cannot lead to {target}", port.listen_text()))
+                .hint("use a Unix socket only on the host's side, and only for TCP"));
+        }
+        if !listeners.insert(port.listen_text()) && !matches!(listen, PortAddress::Ip { port: 0, .. }) {
+            return Err(Error::invalid(format!("{} is listed twice", port.listen_text()))
+                .hint(format!("give one of them another port, such as 8080={}", port.target_text())));
+        }
+        if listen.is_public() && !forward.public {
+            return Err(Error::invalid(format!("other machines could reach {target} through {listen}"))
+                .hint("listen on 127.0.0.1, or add --public"));
+        }
+    }
+
+    if forward.group.is_some()
+        && !forward.ports.iter().any(|port| is_unix(&port.listen) || is_unix(&port.target))
+    {
+        return Err(Error::invalid("--group applies only to Unix sockets")
+            .hint("omit it, or use the path of a socket"));
+    }
+    Ok(())
+}
+
+fn is_unix(address: &PortAddress) -> bool {
+    matches!(address, PortAddress::Unix(_))
+}
+
+/// Fails with the reason why an address must not be exposed.
+pub(super) fn check_outside_address(address: IpAddr) -> Result<(), String> {
+    let address = address.to_canonical();
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local() || address == METADATA_IPV6,
+    };
+
+    if is_link_local {
+        Err(format!("{address} is link-local, and may hand out this host's cloud credentials"))
+    } else if address.is_unspecified() || address.is_multicast() || address == IpAddr::from([255; 4]) {
+        Err(format!("{address} is not the address of one server"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Fails with the reason why a socket must not be exposed.
+pub(super) fn check_outside_socket(path: &Path) -> Result<(), String> {
+    let real_path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let name = real_path.file_name().unwrap_or_default().to_string_lossy();
+    for program in GUARDED_PROGRAMS {
+        if name.starts_with(&format!("{program}.sock"))
+            || real_path.starts_with(Path::new("/run").join(program))
+        {
+            return Err(format!(
+                "{} belongs to {program}, and would give the containers control of this host",
+                path.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks a new forward against the region. Returns notes for its user.
+pub(super) fn check_new(client: &Client, forward: &Forward) -> Result<Vec<String>, Error> {
+    // An attach would create a mistyped network.
+    let network = client.get::<NetworkDetail>(&format!("/v1/networks/{}", forward.network))?.row;
+    if forward.command == ForwardCommand::Forward {
+        return check_private_targets(forward, &network).map(|()| Vec::new());
+    }
+
+    check_domains(forward, &network)?;
+    if !forward.beside_containers {
+        check_names(forward, &network, &client.get::<Vec<MemberRow>>("/v1/members")?)?;
+    }
+
+    let networks: Vec<NetworkRow> = client.get("/v1/networks")?;
+    let mut local_port = None;
+    for port in &forward.ports {
+        if check_outside_target(&port.target, &networks)? {
+            local_port = local_port.or(Some(port));
+        }
+    }
+
+    let name = &forward.network;
+    let rule = format!(
+        "`warren allow --network {name} APP {}`",
+        local_port.unwrap_or(&forward.ports[0]).listen_text()
+    );
+    let mut notes = Vec::new();
+    if network.rules == RuleMode::Enforce {
+        notes.push(format!("{name} enforces rules, so each client needs one, such as {rule}"));
+    } else if local_port.is_some() {
+        notes.push(format!(
+            "that server will take every container of {name} for a local client. To admit only one app, run {rule}, and \
+             enforce the network's rules"
+        ));
+    }
+    Ok(notes)
+}
+
+fn is_in_network(address: IpAddr, network: &NetworkRow) -> bool {
+    let ranges =
+        [network.subnet.parse().ok(), Some(IpNet::V6(ula(network.network))), Some(IpNet::V4(STABLE_RANGE))];
+    ranges.iter().flatten().any(|range| range.contains(&address))
+}
+
+fn check_private_targets(forward: &Forward, network: &NetworkRow) -> Result<(), Error> {
+    for port in &forward.ports {
+        if let Some(address) = port.target.ip().filter(|address| !is_in_network(*address, network)) {
+            let name = &forward.network;
+            let command = format!("warren expose --network {name} NAME {}", port.target_text());
+            return Err(Error::invalid(format!(
+                "{address} is outside of {name}, which has {}",
+                network.subnet
+            ))
+            .hint(format!(
+                "to bring that server into the network, run `{command}` on a host that reaches it"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the target is local to this host. A name that does not resolve now passes.
+fn check_outside_target(target: &PortAddress, networks: &[NetworkRow]) -> Result<bool, Error> {
+    let addresses = match target {
+        PortAddress::Unix(path) => return check_outside_socket(path).map(|()| true).map_err(forbidden),
+        PortAddress::Ip { host, port } => (host.as_str(), *port).to_socket_addrs().into_iter().flatten(),
+    };
+
+    let mut is_local = false;
+    let mut verdicts = Vec::new();
+    for address in addresses.map(|address| address.ip()) {
+        if let Some(network) = networks.iter().find(|network| is_in_network(address, network)) {
+            let name = IdOrName::new(network.network, network.name.clone());
+            return Err(Error::invalid(format!(
+                "{target} is inside the private network {name}, which a host does not reach"
+            ))
+            .hint(
+                "connect that container to both networks, or use `warren forward` to reach it from this host",
+            ));
+        }
+        verdicts.push(check_outside_address(address));
+        is_local |= address.is_loopback();
+    }
+
+    // A name in a LAN often has a link-local address too, which is skipped.
+    verdicts.into_iter().min().unwrap_or(Ok(())).map_err(forbidden)?;
+    Ok(is_local)
+}
+
+fn forbidden(reason: String) -> Error {
+    Error::invalid(reason)
+        .hint("expose the address or the socket of an ordinary server, such as 127.0.0.1:5432")
+}
+
+fn check_domains(forward: &Forward, network: &NetworkRow) -> Result<(), Error> {
+    for alias in forward.aliases.iter().filter(|alias| alias.as_str().contains('.')) {
+        if !network.domains.iter().any(|domain| domain.parse().is_ok_and(|domain| alias.is_in(&domain))) {
+            let name = &forward.network;
+            return Err(Error::conflict(format!(
+                "{alias} would not resolve, because {name} does not list its domain"
+            ))
+            .hint(format!("run `warren network update {name} --domain {alias}` first")));
+        }
+    }
+    Ok(())
+}
+
+fn check_names(forward: &Forward, network: &NetworkRow, members: &[MemberRow]) -> Result<(), Error> {
+    let mut names = BTreeSet::from_iter(forward.aliases.iter().map(ToString::to_string));
+    names.insert(forward.app.to_string());
+
+    for member in members {
+        let is_container =
+            member.network == network.network && member.state != MemberState::Released && !member.exposed;
+        let mut its_names = member.app_name.iter().chain(&member.aliases);
+        if is_container && let Some(name) = its_names.find(|name| names.contains(name.as_str())) {
+            let message =
+                format!("a container on {} has the name {name} in {}", member.host, forward.network);
+            return Err(Error::conflict(message)
+                .hint("choose another name, or add --beside-containers to share its clients"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_and_sockets_that_control_the_host_are_not_exposed() {
+        for address in
+            ["169.254.169.254", "::ffff:169.254.169.254", "fe80::1", "fd00:ec2::254", "0.0.0.0", "224.0.0.1"]
+        {
+            assert!(check_outside_address(address.parse().unwrap()).is_err(), "{address}");
+        }
+        for address in ["127.0.0.1", "::1", "192.168.7.2"] {
+            assert_eq!(check_outside_address(address.parse().unwrap()), Ok(()));
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("podman.sock"), "").unwrap();
+        std::os::unix::fs::symlink("podman.sock", dir.path().join("harmless")).unwrap();
+        for name in ["docker.sock", "containerd.sock.ttrpc", "harmless"] {
+            assert!(check_outside_socket(&dir.path().join(name)).is_err(), "{name}");
+        }
+        assert_eq!(check_outside_socket(&dir.path().join("redis.sock")), Ok(()));
+    }
+}
