@@ -12,6 +12,7 @@ mod down;
 mod drain;
 mod engine;
 mod explain;
+mod expose;
 mod forward;
 mod help;
 mod hosts;
@@ -91,6 +92,11 @@ enum RootCommand {
     Run(run::RunArgs),
     /// Forward a port of this host into a private network
     Forward(forward::ForwardArgs),
+    /// Give a database or another service outside of containers a name in a private network
+    Expose(expose::ExposeArgs),
+    /// Run a stored forward. The agent starts it
+    #[command(hide = true)]
+    ServeForward(forward::commands::ServeForwardArgs),
     /// Allow an app to connect to another
     Allow(rules::AllowArgs),
     /// List, remove, apply and suggest the rules between apps
@@ -206,6 +212,8 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Detach(args) => members::detach(&client, args, &out),
         RootCommand::Run(args) => run::run(&client, args),
         RootCommand::Forward(args) => forward::run(&client, args, &out),
+        RootCommand::Expose(args) => expose::run(&client, args, &out),
+        RootCommand::ServeForward(args) => forward::commands::serve(&client, &args, &out),
         RootCommand::Allow(args) => rules::allow(&client, &args, &out),
         RootCommand::Rules(args) => rules::run(&client, &args, &out),
         RootCommand::Ps(args) => show::ps(&client, &args, &out),

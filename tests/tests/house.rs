@@ -75,11 +75,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
         (&["gossip"], &["gossip/src/transport/quic", "gossip/src/replication/replica/codec.rs"], "UdpSocket"),
         (&["gossip", "node"], &["gossip/src/replication/replica"], "chitchat::"),
-        (
-            &["node"],
-            &["node/src/api.rs", "node/src/cli/forward/listener.rs", "node/src/daemon/listeners.rs"],
-            "TcpListener",
-        ),
+        (&["node"], &["node/src/api.rs", "node/src/daemon/listeners.rs"], "TcpListener"),
         (
             &["node"],
             &[
@@ -88,7 +84,6 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/client/http.rs",
                 "node/src/runtimes/docker.rs",
                 "node/src/runtimes/orchestrators/kubernetes/containerd.rs",
-                "node/src/cli/forward/listener.rs",
             ],
             "UnixStream",
         ),
@@ -99,7 +94,6 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/catalog/docker_api.rs",
                 "node/src/daemon/service.rs",
                 "node/src/runtimes/docker.rs",
-                "node/src/cli/forward/listener.rs",
             ],
             "UnixListener",
         ),
@@ -116,6 +110,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/cli/run.rs",
                 "node/src/daemon/engine.rs",
                 "node/src/daemon/service.rs",
+                "node/src/members/forwards/launch.rs",
                 "node/src/setup/firewall.rs",
                 "node/src/setup/ssh.rs",
                 "node/src/setup/systemd.rs",
@@ -145,6 +140,7 @@ fn only_the_writers_of_readiness_use_its_flags() {
         "node/src/host/projection/readiness.rs",
         "node/src/host/model/journal.rs",
         "node/src/members/drain.rs",
+        "node/src/members/forwards.rs",
         "node/src/members/reservations.rs",
         "node/src/runtimes/watch/member.rs",
     ];

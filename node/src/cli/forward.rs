@@ -1,40 +1,53 @@
-//! `warren forward`: a port on the host that leads into a private network.
+//! `warren forward`: ports on the host that lead into a private network. `warren expose` uses the same parts.
+//!
+//! | to read about | open |
+//! | --- | --- |
+//! | the arguments, and what is refused | `syntax`, `checks` |
+//! | `-d`, `ls` and `rm` | `commands` |
+//! | the process from its start to its end | `process`, `ssh_session` |
+//! | its traffic | `listener`, `dialer`, `tcp` with `stream`, `udp` with `datagrams` |
 
+mod checks;
+pub(super) mod commands;
+mod datagrams;
+mod dialer;
+mod faults;
 mod listener;
-mod target;
+mod process;
+mod ssh_session;
+mod stream;
+pub(super) mod syntax;
+mod tcp;
+mod udp;
 
-use std::net::SocketAddr;
+use std::net::Ipv4Addr;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
-use tokio::signal::unix::{SignalKind, signal};
 
-use self::listener::{HostListener, ListenAddress, ListenOption};
-use self::target::{Dialer, ForwardTarget};
+use self::commands::ForwardSubcommand;
+use self::syntax::{ForwardTarget, ListenOption};
 use super::output::{Output, note};
-use super::run::unshare;
-use crate::api::NetworkDetail;
-use crate::client::{Client, block_on, member_path};
-use crate::error::{Error, ErrorKind};
-use crate::members::attach::{AttachOptions, Netns};
-
-/// How often to check that this process is still a member.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+use crate::client::Client;
+use crate::error::Error;
+use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    long_about = "Forward a TCP port of this host into a private network, until interrupted.\n\nThe name is looked up for \
-                  each connection, which waits up to 30 s for a container to accept it. The host gets no interface or route."
+    subcommand_negates_reqs = true,
+    long_about = "Forward ports of this host into a private network, until interrupted, or with -d for good.\n\nThe name is \
+                  looked up for each connection, which waits up to 30 s for a container to accept it. The host gets no \
+                  interface or route. `warren expose` does the reverse."
 )]
 pub struct ForwardArgs {
+    #[command(subcommand)]
+    command: Option<ForwardSubcommand>,
     /// The private network, by name or id
-    #[arg(long)]
-    network: IdOrName<NetworkId>,
-    /// Where connections go, such as api:3000
-    #[arg(value_name = "NAME:PORT")]
-    target: ForwardTarget,
+    #[arg(long, required = true)]
+    network: Option<IdOrName<NetworkId>>,
+    /// Where connections go, such as api:3000 or dns:53/udp. 8080=api:3000 is short for --listen
+    #[arg(value_name = "NAME:PORT", required = true)]
+    targets: Vec<ForwardTarget>,
     /// A port, an address with a port, or the path of a Unix socket [default: the same port on 127.0.0.1]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<ListenOption>,
@@ -44,80 +57,55 @@ pub struct ForwardArgs {
     /// The app that servers and rules see as the client
     #[arg(long, default_value = "forward")]
     app: IdOrName<AppId>,
+    /// Let this group use the Unix socket, such as www-data
+    #[arg(long)]
+    group: Option<String>,
+    /// Return at once, and keep forwarding through restarts and reboots
+    #[arg(short, long)]
+    detach: bool,
 }
 
-/// Opens the listener, enters a new network namespace, attaches itself, and copies bytes between the two.
 pub fn run(client: &Client, args: ForwardArgs, out: &Output) -> Result<ExitCode, Error> {
-    let ForwardArgs { network, target, listen, public, app } = args;
-    let listen = listen.map_or(ListenAddress::on_loopback(target.port), |listen| listen.address(public));
-    if listen.is_public() && !public {
-        return Err(Error::invalid(format!("other machines could reach {target} through {listen}"))
-            .hint("listen on 127.0.0.1, or add --public"));
+    if let Some(command) = args.command {
+        return commands::run(client, ForwardCommand::Forward, command, args.network, out);
     }
-    if public && !listen.is_public() {
+
+    let forward = Forward {
+        command: ForwardCommand::Forward,
+        ports: ports(&args)?,
+        network: args.network.expect("clap requires the network"),
+        app: args.app,
+        group: args.group,
+        public: args.public,
+        aliases: Vec::new(),
+        plain: false,
+        beside_containers: false,
+    };
+    if forward.public && !forward.ports.iter().any(|port| port.listen.is_public()) {
+        let listen = &forward.ports[0].listen;
         note(&format!("other machines cannot reach {listen}; for them, use `--listen :PORT --public`"));
     }
-    // An attach would create a mistyped network.
-    client.get::<NetworkDetail>(&format!("/v1/networks/{network}"))?;
-    let listener = HostListener::open(&listen)?;
-    unshare(rustix::thread::UnshareFlags::NEWNET)?;
-    let (id, netns) =
-        (format!("forward-{}", std::process::id()), Netns::Pid { id: std::process::id(), inode: None });
-    let process = "run".parse().expect("`run` is a process type");
-    let options = AttachOptions {
-        app: Some(app),
-        process,
-        stable_name: Some(String::new()),
-        ..AttachOptions::new(netns)
-    };
-    let attached = client.attach(&network, &id, &options)?;
-    attached.notes.iter().for_each(|text| note(text));
-    let path = member_path(&network, &id);
-    let dialer = Arc::new(Dialer::new(target, SocketAddr::from((attached.dns.nameserver, 53))));
-    let ended = block_on(async {
-        let signals = |kind| signal(kind).map_err(|e| Error::failed(format!("cannot handle signals: {e}")));
-        let (mut terminate, mut interrupt) =
-            (signals(SignalKind::terminate())?, signals(SignalKind::interrupt())?);
-        announce(&listener.address, &dialer, out).await;
-        tokio::select! {
-            error = listener.serve(dialer.clone()) => Err(error),
-            error = until_detached(client, &path, &dialer) => Err(error),
-            _ = terminate.recv() => Ok(ExitCode::SUCCESS),
-            _ = interrupt.recv() => Ok(ExitCode::SUCCESS),
-        }
-    })?;
-    // Without a response, the agent detaches this process when it has exited.
-    let _ = client.delete(&path);
-    ended
+    commands::start(client, forward, args.detach, out)
 }
 
-async fn announce(listen: &ListenAddress, dialer: &Dialer, out: &Output) {
-    let target = &dialer.target;
-    if dialer.addresses().await.is_empty() {
-        note(&format!("{} does not resolve now; it is looked up again for each connection", target.name));
+fn ports(args: &ForwardArgs) -> Result<Vec<ForwardedPort>, Error> {
+    if args.listen.is_some() && !matches!(args.targets[..], [ForwardTarget { listen: None, .. }]) {
+        return Err(Error::invalid("--listen applies to a single target without a listener of its own")
+            .hint("put the listener before each target, such as 8080=api:3000"));
     }
-    let who = match listen {
-        ListenAddress::Unix(_) => "Users who may write to that file",
-        _ if listen.is_public() => "Everyone who reaches that address",
-        ListenAddress::Tcp(_) => "Every user of this host",
-    };
-    let json = serde_json::json!({ "listen": listen.to_string(), "target": target.to_string() });
-    out.one(&json, &listen.to_string(), || {
-        vec![format!("Forwarding {listen} to {target}. {who} can connect.")]
-    });
-}
 
-/// Also keeps the last answer fresh: an older address may belong to another app by the time the agent stops.
-async fn until_detached(client: &Client, path: &str, dialer: &Dialer) -> Error {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        dialer.addresses().await;
-        if client
-            .exchange(hyper::Method::GET, path, Default::default())
-            .await
-            .is_err_and(|e| e.kind == ErrorKind::NotFound)
-        {
-            return Error::failed("this process was detached from its network").hint("run the command again");
-        }
+    let mut ports = Vec::new();
+    for target in &args.targets {
+        let address = PortAddress::at(&target.name, target.port);
+        let listen = match args.listen.as_ref().or(target.listen.as_ref()) {
+            None => PortAddress::at(Ipv4Addr::LOCALHOST, target.port),
+            Some(listen) if listen.is_udp.is_some_and(|is_udp| is_udp != target.is_udp) => {
+                return Err(Error::invalid(format!("{address} and its listener have different protocols"))
+                    .hint(format!("name the protocol only at the target, such as {address}/udp")));
+            }
+            Some(listen) => listen.address(args.public),
+        };
+        ports.push(ForwardedPort { listen, target: address, udp: target.is_udp });
     }
+    Ok(ports)
 }

@@ -4,12 +4,13 @@ use std::fmt::Write as _;
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Everyday", &["up", "invite", "status", "ps", "hosts", "network", "down"]),
+    ("Connect programs outside of containers", &["forward", "expose"]),
     ("Restrict traffic", &["allow", "rules"]),
     ("Find problems", &["doctor", "explain", "catalog", "ping", "dns", "events"]),
     ("Watch traffic", &["map", "top", "requests", "metrics"]),
-    ("Attach containers by hand", &["attach", "detach", "run", "forward", "env"]),
+    ("Attach containers by hand", &["attach", "detach", "run", "env"]),
     ("Maintain a region", &["drain", "region", "rotate-keys", "reset"]),
     ("For other programs", &["agent", "engine", "hook", "cni", "completions", "man", "openapi", "version"]),
 ];

@@ -1,178 +1,95 @@
-//! The host's end of `warren forward`.
+//! The sockets to which the clients of a forward connect.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::FileTypeExt as _;
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
-use std::str::FromStr;
-use std::sync::Arc;
-use std::{fmt, fs, io};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
+use std::os::unix::fs::lchown;
+use std::path::Path;
 
-use axum::serve::Listener;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::fs::Mode;
+use rustix::process::umask;
+use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::target::{Dialer, without_protocol};
-use crate::cli::output::note;
+use super::datagrams::report_called_address;
 use crate::error::Error;
+use crate::host::model::{ForwardedPort, PortAddress};
+use crate::members::forwards::status::remove_stale_socket;
 
-/// Where programs on the host connect.
-#[derive(Debug, Clone)]
-pub enum ListenAddress {
-    Tcp(SocketAddr),
-    Unix(PathBuf),
+const BACKLOG: i32 = 4096;
+
+/// Listens for `forward`. Replaces port 0 with the one that the kernel has chosen.
+pub(super) fn on_host(port: &mut ForwardedPort, group: Option<u32>) -> Result<Socket, Error> {
+    listen_on_host(port, group)
+        .map_err(|error| cannot_listen(port, &error).hint("choose another port or path with --listen"))
 }
 
-impl ListenAddress {
-    pub fn on_loopback(port: u16) -> ListenAddress {
-        ListenAddress::Tcp((Ipv4Addr::LOCALHOST, port).into())
+fn listen_on_host(port: &mut ForwardedPort, group: Option<u32>) -> io::Result<Socket> {
+    let socket = match &port.listen {
+        PortAddress::Unix(path) => bind_unix(path, group)?,
+        address => bind(address.to_string().parse().map_err(io::Error::other)?, port.udp)?,
+    };
+    if let PortAddress::Ip { port: number, .. } = &mut port.listen
+        && let Some(bound) = socket.local_addr()?.as_socket()
+    {
+        *number = bound.port();
     }
 
-    pub fn is_public(&self) -> bool {
-        matches!(self, ListenAddress::Tcp(address) if !address.ip().is_loopback())
+    if !port.udp {
+        open(&socket)?;
     }
+    Ok(socket)
 }
 
-/// The value of `--listen`.
-#[derive(Debug, Clone)]
-pub enum ListenOption {
-    Exact(ListenAddress),
-    /// `:8080`, which means all addresses in most programs. Here that also takes `--public`.
-    AnyAddress(u16),
+/// Binds a port for `expose`, in the member's namespace. A TCP port refuses connections until it is opened.
+pub(super) fn in_member(port: &ForwardedPort) -> Result<Socket, Error> {
+    let PortAddress::Ip { port: number, .. } = port.listen else {
+        return Err(cannot_listen(port, &io::ErrorKind::Unsupported.into()));
+    };
+    // In a new namespace, an IPv6 socket takes IPv4 too. But the kernel may have no IPv6.
+    bind((Ipv6Addr::UNSPECIFIED, number).into(), port.udp)
+        .or_else(|_| bind((Ipv4Addr::UNSPECIFIED, number).into(), port.udp))
+        .map_err(|error| cannot_listen(port, &error))
 }
 
-impl ListenOption {
-    pub fn address(self, is_public: bool) -> ListenAddress {
-        match self {
-            ListenOption::Exact(address) => address,
-            ListenOption::AnyAddress(port) if is_public => {
-                ListenAddress::Tcp((Ipv4Addr::UNSPECIFIED, port).into())
-            }
-            ListenOption::AnyAddress(port) => ListenAddress::on_loopback(port),
-        }
-    }
+pub(super) fn open(socket: &Socket) -> io::Result<()> {
+    socket.listen(BACKLOG)
 }
 
-impl FromStr for ListenOption {
-    type Err = &'static str;
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORMS: &str = "use a port, an address such as 127.0.0.1:8080, or a path such as /run/api.sock";
-        if let Some(path) = socket_path(text) {
-            return Ok(ListenOption::Exact(ListenAddress::Unix(path.into())));
-        }
-        let text = without_protocol(text)?;
-        if let Some(port) = text.strip_prefix(':') {
-            return port.parse().map(ListenOption::AnyAddress).map_err(|_| FORMS);
-        }
-        let address = match text.strip_prefix("localhost:").unwrap_or(text).parse() {
-            Ok(port) => ListenAddress::on_loopback(port),
-            Err(_) => ListenAddress::Tcp(text.parse().map_err(|_| FORMS)?),
-        };
-        Ok(ListenOption::Exact(address))
-    }
+/// Refuses connections again. The socket keeps its port, so it can be opened without root, and from another namespace.
+pub(super) fn close(socket: &Socket) -> io::Result<()> {
+    socket.shutdown(Shutdown::Read)
 }
 
-/// The path, if `text` is one. A slash alone does not say so: `8080/tcp`, `tcp/8080` and URLs have one too.
-fn socket_path(text: &str) -> Option<&str> {
-    if let Some(path) = text.strip_prefix("unix://").or(text.strip_prefix("unix:")) {
-        return Some(path).filter(|path| !path.is_empty());
+fn bind(address: SocketAddr, is_udp: bool) -> io::Result<Socket> {
+    let kind = if is_udp { Type::DGRAM } else { Type::STREAM };
+    let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+    if is_udp {
+        report_called_address(&socket, address.is_ipv6())?;
+    } else {
+        socket.set_reuse_address(true)?;
     }
-    let (first, rest) = text.split_once('/')?;
-    let is_address = first.contains(':') || first.parse::<u64>().is_ok() || first.parse::<Ipv4Addr>().is_ok();
-    let is_port = ["tcp", "udp"].contains(&first) && rest.parse::<u64>().is_ok();
-    if is_address || is_port { None } else { Some(text) }
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
-impl fmt::Display for ListenAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ListenAddress::Tcp(address) => address.fmt(f),
-            ListenAddress::Unix(path) => path.display().fmt(f),
-        }
+fn bind_unix(path: &Path, group: Option<u32>) -> io::Result<Socket> {
+    remove_stale_socket(path)?;
+    let address = SockAddr::unix(path)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    if group.is_none() {
+        return socket.bind(&address).map(|()| socket);
     }
+
+    // A later chmod would follow a link that the directory's owner may have put there meanwhile.
+    let mask = umask(Mode::from_raw_mode(0o117));
+    let bound = socket.bind(&address);
+    umask(mask);
+    bound.and_then(|()| lchown(path, None, group)).map(|()| socket)
 }
 
-/// A listener that stays in the host's namespace. Dropping it removes its socket file.
-pub struct HostListener {
-    /// With the port that the kernel has chosen for port 0.
-    pub address: ListenAddress,
-    socket: std::os::fd::OwnedFd,
-}
-
-impl HostListener {
-    pub fn open(address: &ListenAddress) -> Result<HostListener, Error> {
-        // Each connection takes two descriptors. The usual limit of 1,024 still works for fewer of them.
-        let limit = getrlimit(Resource::Nofile);
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-        HostListener::bind(address).map_err(|error| {
-            let message = format!("cannot listen on {address}: {error}");
-            let error = match error.kind() {
-                io::ErrorKind::AddrInUse => Error::conflict(message),
-                _ => Error::failed(message),
-            };
-            error.hint("choose another port or path with --listen")
-        })
-    }
-
-    fn bind(address: &ListenAddress) -> io::Result<HostListener> {
-        let listener = match address {
-            ListenAddress::Tcp(address) => {
-                let listener = TcpListener::bind(address)?;
-                HostListener { address: ListenAddress::Tcp(listener.local_addr()?), socket: listener.into() }
-            }
-            ListenAddress::Unix(path) => {
-                let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
-                if is_socket
-                    && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused)
-                {
-                    fs::remove_file(path)?;
-                }
-                HostListener { socket: UnixListener::bind(path)?.into(), address: address.clone() }
-            }
-        };
-        rustix::io::ioctl_fionbio(&listener.socket, true)?;
-        Ok(listener)
-    }
-
-    /// Relays all connections.
-    pub async fn serve(&self, dialer: Arc<Dialer>) -> Error {
-        let served = async {
-            match (&self.address, self.socket.try_clone()?) {
-                (ListenAddress::Tcp(_), socket) => {
-                    let listener = tokio::net::TcpListener::from_std(socket.into())?;
-                    relay(
-                        axum::serve::ListenerExt::tap_io(listener, |stream| _ = stream.set_nodelay(true)),
-                        dialer,
-                    )
-                    .await
-                }
-                (ListenAddress::Unix(_), socket) => {
-                    relay(tokio::net::UnixListener::from_std(socket.into())?, dialer).await
-                }
-            }
-        };
-        let Err(error) = served.await;
-        Error::failed(format!("cannot listen on {}: {error}", self.address))
-    }
-}
-
-impl Drop for HostListener {
-    fn drop(&mut self) {
-        if let ListenAddress::Unix(path) = &self.address {
-            // The next run replaces a file that is left over.
-            let _ = fs::remove_file(path);
-        }
-    }
-}
-
-async fn relay(mut listener: impl Listener, dialer: Arc<Dialer>) -> io::Result<std::convert::Infallible> {
-    loop {
-        let ((mut client, _), dialer) = (listener.accept().await, dialer.clone());
-        tokio::spawn(async move {
-            match dialer.connect().await {
-                // Either end may reset the connection.
-                Ok(mut server) => _ = tokio::io::copy_bidirectional(&mut client, &mut server).await,
-                Err(why) => note(&format!("closed a connection, because {why}")),
-            }
-        });
+fn cannot_listen(port: &ForwardedPort, error: &io::Error) -> Error {
+    let message = format!("cannot listen on {}: {error}", port.listen_text());
+    match error.kind() {
+        io::ErrorKind::AddrInUse => Error::conflict(message),
+        _ => Error::failed(message),
     }
 }

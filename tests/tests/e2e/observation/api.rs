@@ -146,7 +146,12 @@ fn responses_match_the_openapi_description() {
         json!({ "app": AP, "ports": ["tcp/3000:http"], "netns": { "path": webs[0].0.netns().path() } });
     let unknown = format!("/v1/networks/{PN}/members/nobody");
     let trusted = json!({ "key": hosts[0].warren(&["region", "show", "-o", "json"]).json()["keys"]["b"] });
+    let port = json!({ "listen": { "ip": { "host": "db", "port": 80 } }, "target": { "unix": "/nonexistent/db.sock" } });
+    let forward = json!({ "command": "expose", "network": PN, "app": "db", "ports": [port] });
     let changes = [
+        ("POST", &"/v1/forwards".to_owned(), forward, 200),
+        ("GET", &"/v1/forwards".to_owned(), Value::Null, 200),
+        ("DELETE", &format!("/v1/forwards/expose-db.{PN}"), Value::Null, 204),
         ("DELETE", &member, Value::Null, 204),
         ("PUT", &member, attach, 200),
         ("POST", &"/v1/rotate-keys".to_owned(), json!({ "member": "c-a" }), 200),

@@ -79,7 +79,8 @@ fn forward_obeys_rules_and_refuses_what_it_cannot_do() {
     run("--network shop api:3000 --listen 0.0.0.0:81").refused(2, &["--public"]);
     run("--network shpo api:3000").refused(4, &["shpo not found"]);
     run("--network shop api").refused(2, &["api:3000"]);
-    run("--network shop dns:53/udp").refused(2, &["only TCP"]);
+    run("--network shop 192.168.7.2:445").refused(2, &["outside of shop", "warren expose"]);
+    run("--network shop api:80 db:80").refused(2, &["listed twice", "8080=db:80"]);
     warren(a, &format!("detach --network shop forward-{}", tcp.pid())).ok();
     eventually(seconds(10), "it has exited", || want(!a.netns().run("ss -Hltn").contains(":8080"), ()));
 }
@@ -114,5 +115,5 @@ fn forward_understands_the_forms_of_other_tools_or_names_its_own() {
     {
         run(&format!("api:3000 --listen {listen}")).refused(2, &["127.0.0.1:8080", "/run/api.sock"]);
     }
-    run("api:3000 --listen 8080/udp").refused(2, &["only TCP"]);
+    run("api:3000 --listen 8080/udp").refused(2, &["different protocols", "api:3000/udp"]);
 }

@@ -1,0 +1,92 @@
+//! `warren expose`: a service outside of containers joins a private network.
+
+use std::process::ExitCode;
+
+use gossip::id::{AppId, DomainName, IdOrName, NetworkId};
+
+use super::forward::commands::{self, ForwardSubcommand};
+use super::forward::syntax::ExposedTargets;
+use super::output::Output;
+use crate::client::Client;
+use crate::error::Error;
+use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
+use crate::members::attach::Balance;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    subcommand_negates_reqs = true,
+    long_about = "Give a service outside of containers a name in a private network, until interrupted, or with -d for \
+                  good.\n\nThis host connects to the service on behalf of the containers. Only the listed ports are reachable, \
+                  and the host gets no interface or route. The same command on a second host gives failover."
+)]
+pub struct ExposeArgs {
+    #[command(subcommand)]
+    command: Option<ForwardSubcommand>,
+    /// The private network, by name or id
+    #[arg(long, required = true)]
+    network: Option<IdOrName<NetworkId>>,
+    /// The name that containers use, such as db
+    #[arg(required = true, value_parser = app)]
+    name: Option<IdOrName<AppId>>,
+    /// Where connections go, such as 127.0.0.1:5432, nas.lan:161/udp, 80=127.0.0.1:8080 or 6379=/run/redis.sock
+    #[arg(value_name = "TARGET", required = true)]
+    targets: Vec<ExposedTargets>,
+    /// Another name, such as the one in the server's certificate; repeatable
+    #[arg(long = "alias", value_name = "NAME", value_parser = alias)]
+    aliases: Vec<DomainName>,
+    /// Connect to Unix sockets as a member of this group
+    #[arg(long)]
+    group: Option<String>,
+    /// Whether the name resolves to a stable address: always or off
+    #[arg(long, default_value = "always", hide_possible_values = true)]
+    balance: Balance,
+    /// Allow a name that containers have too; clients then reach any of them
+    #[arg(long)]
+    beside_containers: bool,
+    /// Return at once, and keep the service exposed through restarts and reboots
+    #[arg(short, long)]
+    detach: bool,
+}
+
+fn app(text: &str) -> Result<IdOrName<AppId>, String> {
+    if text.contains(['.', ':', '/', '=']) {
+        return Err(
+            "write a short name before the targets, as in `db 127.0.0.1:5432`; --alias adds a name with dots"
+                .to_owned(),
+        );
+    }
+    text.to_ascii_lowercase().parse().map_err(|error| format!("{error}"))
+}
+
+fn alias(text: &str) -> Result<DomainName, String> {
+    text.trim_end_matches('.').to_ascii_lowercase().parse().map_err(|error| format!("{error}"))
+}
+
+pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, Error> {
+    if let Some(command) = args.command {
+        return commands::run(client, ForwardCommand::Expose, command, args.network, out);
+    }
+
+    let app = args.name.expect("clap requires the name");
+    let mut ports = Vec::new();
+    for target in args.targets.into_iter().flat_map(|list| list.0) {
+        ports.push(ForwardedPort {
+            listen: PortAddress::at(&app, target.port),
+            target: target.address,
+            udp: target.is_udp,
+        });
+    }
+
+    let forward = Forward {
+        command: ForwardCommand::Expose,
+        network: args.network.expect("clap requires the network"),
+        app,
+        ports,
+        group: args.group,
+        public: false,
+        aliases: args.aliases,
+        plain: args.balance == Balance::Off,
+        beside_containers: args.beside_containers,
+    };
+    commands::start(client, forward, args.detach, out)
+}

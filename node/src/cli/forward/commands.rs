@@ -1,0 +1,192 @@
+//! What `warren forward` and `warren expose` have in common: starting, listing and removing.
+
+use std::process::ExitCode;
+
+use gossip::id::{IdOrName, NetworkId};
+use serde_json::json;
+
+use super::checks::check_form;
+use super::process::{ForwardProcess, StartReason};
+use crate::cli::output::{Output, note};
+use crate::client::Client;
+use crate::client::http::segment;
+use crate::error::Error;
+use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
+use crate::members::forwards::{ForwardRow, StartedForward};
+use crate::text::some_names;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum ForwardSubcommand {
+    /// List those of this host
+    Ls,
+    /// End one, with all of its ports and connections
+    Rm {
+        /// Its name, one of its listeners or targets, or its id in the list
+        name: String,
+        /// Only in this network
+        #[arg(long)]
+        network: Option<IdOrName<NetworkId>>,
+    },
+}
+
+/// The agent starts a stored forward with this.
+#[derive(Debug, clap::Args)]
+pub struct ServeForwardArgs {
+    /// The forward, as JSON
+    forward: String,
+    /// Check it as a new one
+    #[arg(long)]
+    new: bool,
+}
+
+/// `network` is the option before the subcommand.
+pub fn run(
+    client: &Client,
+    direction: ForwardCommand,
+    command: ForwardSubcommand,
+    mut network: Option<IdOrName<NetworkId>>,
+    out: &Output,
+) -> Result<ExitCode, Error> {
+    if let ForwardSubcommand::Rm { network: Some(own), .. } = &command {
+        network = Some(own.clone());
+    }
+    let mut rows: Vec<ForwardRow> = client.get("/v1/forwards")?;
+    rows.retain(|row| {
+        row.forward.command == direction
+            && network.as_ref().is_none_or(|network| *network == row.forward.network)
+    });
+
+    match command {
+        ForwardSubcommand::Ls => out.rows(&rows, &["ID", "NETWORK", "PORTS", "STORED", "STATE"], cells),
+        ForwardSubcommand::Rm { name, .. } => {
+            let id = find(&rows, direction, &name)?;
+            client.delete(&format!("/v1/forwards/{}", segment(id)))?;
+            out.one(&json!({ "removed": id }), id, || vec![format!("removed {id}")]);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn cells(row: &ForwardRow) -> Vec<String> {
+    let ports = Vec::from_iter(
+        row.forward.ports.iter().map(|port| format!("{} → {}", port.listen, port.target_text())),
+    );
+    let state = match &row.error {
+        Some(error) => format!("stopped: {error}"),
+        None if !row.running => "starting".to_owned(),
+        None if !row.down_targets.is_empty() => format!("down: {}", some_names(row.down_targets.keys())),
+        None if row.refused.is_some() => "full".to_owned(),
+        None => "running".to_owned(),
+    };
+    let stored = if row.stored { "yes" } else { "no" };
+    vec![row.id.clone(), row.forward.network.to_string(), ports.join(", "), stored.to_owned(), state]
+}
+
+fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Result<&'r str, Error> {
+    let mut ids = Vec::new();
+    for row in rows {
+        if row.id == name || row.forward.ports.iter().any(|port| has_name(port, name)) {
+            ids.push(row.id.as_str());
+        }
+    }
+
+    let hint = format!("`warren {direction} ls` lists them, with their ids");
+    match ids[..] {
+        [id] => Ok(id),
+        [] => {
+            Err(Error::not_found(format!("no `warren {direction}` on this host matches {name}")).hint(hint))
+        }
+        _ => Err(Error::conflict(format!("{name} matches {}", some_names(ids))).hint(hint)),
+    }
+}
+
+fn has_name(port: &ForwardedPort, name: &str) -> bool {
+    for address in [&port.listen, &port.target] {
+        let is_part =
+            matches!(address, PortAddress::Ip { host, port } if host == name || port.to_string() == name);
+        if is_part || address.to_string() == name {
+            return true;
+        }
+    }
+    port.listen_text() == name || port.target_text() == name
+}
+
+/// Runs a forward in this process, or has the agent store it.
+pub fn start(
+    client: &Client,
+    mut forward: Forward,
+    is_stored: bool,
+    out: &Output,
+) -> Result<ExitCode, Error> {
+    check_form(&forward)?;
+    if !is_stored {
+        let process = ForwardProcess::start(client, forward, StartReason::Foreground)?;
+        return process.serve(|forward, started| announce(forward, &started, out));
+    }
+
+    for port in &mut forward.ports {
+        make_absolute(&mut port.listen)?;
+        make_absolute(&mut port.target)?;
+    }
+    announce(&forward, &client.post("/v1/forwards", &forward)?, out);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn make_absolute(address: &mut PortAddress) -> Result<(), Error> {
+    if let PortAddress::Unix(path) = address {
+        *path = std::path::absolute(&*path)
+            .map_err(|error| Error::invalid(format!("{}: {error}", path.display())))?;
+    }
+    Ok(())
+}
+
+/// Runs a stored forward. Its only output is a line for the agent, with the result of its start.
+pub fn serve(client: &Client, args: &ServeForwardArgs, out: &Output) -> Result<ExitCode, Error> {
+    let forward = serde_json::from_str(&args.forward).map_err(|error| Error::invalid(error.to_string()))?;
+    let reason = if args.new { StartReason::NewlyStored } else { StartReason::Restored };
+
+    match check_form(&forward).and_then(|()| ForwardProcess::start(client, forward, reason)) {
+        Ok(process) => process.serve(|_, started| out.line(&json!({ "Ok": started }).to_string())),
+        Err(error) => {
+            out.line(&json!({ "Err": error }).to_string());
+            Ok(ExitCode::FAILURE)
+        }
+    }
+}
+
+fn announce(forward: &Forward, started: &StartedForward, out: &Output) {
+    let ports = &forward.ports;
+    let all = Vec::from_iter(
+        ports.iter().map(|port| json!({ "listen": port.listen_text(), "target": port.target_text() })),
+    );
+    let json = json!({
+        "listen": all[0]["listen"],
+        "target": all[0]["target"],
+        "ports": all,
+        "id": started.id,
+        "changed": started.changed,
+    });
+
+    let listeners = Vec::from_iter(ports.iter().map(ForwardedPort::listen_text));
+    out.one(&json, &listeners.join("\n"), || {
+        Vec::from_iter(ports.iter().map(|port| sentence(forward, port)))
+    });
+    for text in &started.notes {
+        note(text);
+    }
+}
+
+fn sentence(forward: &Forward, port: &ForwardedPort) -> String {
+    let listen = port.listen_text();
+    let target = port.target_text();
+    let who = match (&port.listen, &forward.group) {
+        _ if forward.command == ForwardCommand::Expose => {
+            return format!("{listen} leads to {target} from this host.");
+        }
+        (PortAddress::Unix(_), Some(group)) => format!("The group {group}"),
+        (PortAddress::Unix(_), None) => "Users who may write to that file".to_owned(),
+        (address, _) if address.is_public() => "Everyone who reaches that address".to_owned(),
+        _ => "Every user of this host".to_owned(),
+    };
+    format!("Forwarding {listen} to {target}. {who} can connect.")
+}
