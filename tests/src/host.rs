@@ -328,6 +328,13 @@ impl Host {
         Outcome::of(line.to_owned(), &command.stdin(Stdio::null()).output().expect("sh runs"))
     }
 
+    /// The processes of this host's stored forwards.
+    pub fn forward_pids(&self) -> Vec<i32> {
+        let found =
+            self.run("pgrep", &["-f", &format!("^warren serve-forward .* {}", self.socket().display())]);
+        found.stdout.lines().filter_map(|line| line.parse().ok()).collect()
+    }
+
     /// Sends a GET request to the agent's TCP listener.
     pub fn get(&self, path: &str) -> io::Result<Response> {
         let address: SocketAddr = HTTP.parse().expect("an address");

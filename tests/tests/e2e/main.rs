@@ -6,6 +6,7 @@ mod catalog;
 mod datapath;
 mod dns;
 mod faults;
+mod forwards;
 mod install;
 mod observation;
 mod orchestrators;

@@ -7,6 +7,7 @@
 //! `make server-life SEEDS=1..30` runs more seeds than CI.
 
 use std::panic::catch_unwind;
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -98,8 +99,16 @@ impl Life {
         life.server.run("docker network connect private both").ok();
         if starts_old {
             life.take(Step::Upgrade);
+        } else {
+            life.store_forwards();
         }
         life
+    }
+
+    /// The page of `plain` becomes `outside` in the network, and that of `far` gets a port on the server.
+    fn store_forwards(&self) {
+        self.server.run("warren expose -d --network private outside 80=127.0.0.1:8080").ok();
+        self.server.run("warren forward -d --network private 8081=far:80").ok();
     }
 
     /// Does the same to the server and to its control, at the same time.
@@ -143,6 +152,8 @@ impl Life {
                 assert_eq!(running(&self.server), ["both", "plain", "web"]);
                 self.server.reaches("web", "far");
                 self.peer.reaches("far", "web");
+                self.peer.reaches("far", "outside");
+                wait_for_page(&self.server, 8081, seconds(60));
                 wait_until_healthy(&self.server);
             }
             Condition::Broken(breakage) => assert_cause_is_shown(&self.server, breakage),
@@ -180,10 +191,14 @@ impl Life {
                 self.condition = Condition::Broken(breakage);
             }
             Step::Repair => self.repair(),
-            Step::Upgrade => _ = self.peer.run("warren hosts add admin@192.0.2.2 --open-firewall").ok(),
+            Step::Upgrade => {
+                self.peer.run("warren hosts add admin@192.0.2.2 --open-firewall").ok();
+                self.store_forwards();
+            }
             Step::Down => {
                 let down = self.server.run("warren down --yes");
                 assert_eq!(down.ok().stdout, "host-b has left region lab.\n");
+                assert_eq!(self.server.run("pgrep -af '^warren serve-forward'").stdout, "");
                 self.down_notes = down.stderr;
                 self.condition = Condition::Down;
             }
@@ -192,6 +207,7 @@ impl Life {
                 follow(&self.server, &self.down_notes, "disconnected web");
                 follow(&self.server, &self.down_notes, "disconnected both");
                 self.server.run("docker start web").ok();
+                self.store_forwards();
                 self.condition = Condition::Working;
             }
         }
@@ -215,10 +231,7 @@ impl Life {
         self.on_both(|server| {
             assert!(running(server).contains(&"plain".to_owned()), "on {}", server.name());
             promptly(server, "docker run --rm web true").ok();
-            eventually(seconds(10), "the published port answers", || {
-                let page = server.run("timeout 3 busybox wget -qO- http://127.0.0.1:8080");
-                want(page.stdout == "Welcome\n", page)
-            });
+            wait_for_page(server, 8080, seconds(10));
         });
     }
 
@@ -231,6 +244,14 @@ impl Life {
         assert_eq!(footprint(&self.server), footprint(&self.control));
         promptly(&self.server, "docker rm -f web both").ok();
     }
+}
+
+#[track_caller]
+fn wait_for_page(server: &Server, port: u16, timeout: Duration) {
+    eventually(timeout, &format!("port {port} answers"), || {
+        let page = server.run(&format!("timeout 3 busybox wget -qO- http://127.0.0.1:{port}"));
+        want(page.stdout == "Welcome\n", page)
+    });
 }
 
 fn live(seed: u64) {

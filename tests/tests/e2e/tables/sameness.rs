@@ -1,5 +1,5 @@
-//! The same socket operations have the same results with a stable address and with the container's own. The guide lists
-//! the intended differences.
+//! The same socket operations have the same results with a container's own address, with a stable one, and through
+//! `warren expose`. The guides list the intended differences.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -17,6 +17,8 @@ struct Ends<'n> {
     client: &'n Netns,
     server: &'n Netns,
     to: SocketAddr,
+    /// Whether the server is behind `warren expose`, which probes a new listener once before it accepts clients.
+    is_exposed: bool,
 }
 
 impl Ends<'_> {
@@ -33,6 +35,9 @@ impl Ends<'_> {
         connect: impl FnOnce() -> io::Result<TcpStream> + Send,
     ) -> io::Result<(TcpStream, TcpStream)> {
         let listener = self.listen()?;
+        if self.is_exposed {
+            listener.accept()?;
+        }
         let (client, server) = (self.client.enter(connect)?, listener.accept()?.0);
         [&client, &server].iter().try_for_each(|end| end.set_read_timeout(Some(patience(seconds(10)))))?;
         Ok((client, server))
@@ -123,6 +128,13 @@ const CASES: &[Case] = &[
         server.send_to(&buffer[..length], from)?;
         client.recv_from(&mut buffer).map(|(length, from)| format!("{length} {}", from == ends.to))
     }),
+    ("an empty datagram, and an empty answer", Ok("0 0"), |ends| {
+        let (client, server) = ends.datagrams()?;
+        client.send_to(&[], ends.to)?;
+        let (length, from) = server.recv_from(&mut [0; 1])?;
+        server.send_to(&[], from)?;
+        Ok(format!("{length} {}", client.recv(&mut [0; 1])?))
+    }),
     ("a closed UDP port", Err(ErrorKind::ConnectionRefused), |ends| {
         let (client, _) = ends.datagrams()?;
         client.connect(ends.to)?;
@@ -172,12 +184,42 @@ fn socket_operations_have_the_same_results() {
     std::thread::scope(|scope| {
         for (((name, expected, run), address), port) in runs {
             scope.spawn(move || {
-                let result = run(&Ends { client, server, to: (address, port).into() });
+                let result = run(&Ends { client, server, to: (address, port).into(), is_exposed: false });
                 assert_eq!(result.as_deref().map_err(io::Error::kind), *expected, "{name}, with {address}");
             });
         }
     });
     assert!(!has_reset(), "the stray segment has escaped the translation");
+}
+
+/// lima#5329, cli#6888, frp#3786, envoy#46613
+#[test]
+fn socket_operations_through_expose_differ_only_as_the_guide_says() {
+    let lab = Lab::new("same-exposed");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let client = App::start(a, "client", "client", "").container;
+    let ports = String::from_iter((4000..).take(CASES.len()).map(|port| format!(" {port} {port}/udp")));
+    warren(b, &format!("expose -d --network shop api{ports}")).ok();
+    let address = stable(&client, "api");
+
+    std::thread::scope(|scope| {
+        for ((name, usual, run), port) in CASES.iter().zip(4000..) {
+            let expected = match *name {
+                "the addresses of both ends" => Ok("true false"),
+                "a closed UDP port" => Err(ErrorKind::WouldBlock),
+                _ => *usual,
+            };
+            let ends = Ends {
+                client: client.netns(),
+                server: b.netns(),
+                to: (address, port).into(),
+                is_exposed: true,
+            };
+            scope.spawn(move || {
+                assert_eq!(run(&ends).as_deref().map_err(io::Error::kind), expected, "{name}")
+            });
+        }
+    });
 }
 
 #[test]

@@ -1,0 +1,72 @@
+//! `-d`.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+
+use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::{Host, Lab, eventually, patience, seconds, want};
+
+use crate::tables::shop::{prints, region};
+
+const EXPOSE: &str = "warren expose -d -o json --network shop db 127.0.0.1:5432";
+const FORWARD: &str = "warren forward -d -o json --network shop 7001=db:5432";
+
+fn kill_forwards(host: &Host) {
+    for pid in host.forward_pids() {
+        host.run("kill", &["-9", &pid.to_string()]).ok();
+    }
+}
+
+#[test]
+fn stored_forwards_outlast_agents_and_crashes_until_they_are_removed() {
+    let lab = Lab::new("stored");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let server = b.netns().enter(|| TcpListener::bind("127.0.0.1:5432")).unwrap();
+    for is_new in [true, false] {
+        assert_eq!(b.shell(EXPOSE).json()["changed"], is_new);
+        assert_eq!(a.shell(FORWARD).json()["changed"], is_new);
+    }
+    b.shell(&format!("{EXPOSE} 5433")).refused(6, &["stored already", "warren expose rm expose-db.shop"]);
+    let pids = [a.forward_pids(), b.forward_pids()].concat();
+    assert_eq!(pids.len(), 2);
+
+    let _probe = server.accept().unwrap();
+    let mut client = a.netns().enter(|| TcpStream::connect("127.0.0.1:7001")).unwrap();
+    client.set_read_timeout(Some(patience(seconds(20)))).unwrap();
+    let mut session = server.accept().unwrap().0;
+    for host in [a, b] {
+        host.stop_agent();
+        session.write_all(b"1").unwrap();
+        client.read_exact(&mut [0; 1]).unwrap();
+        host.restart_agent();
+    }
+    prints(a, "forward ls", "running");
+    session.write_all(b"2").unwrap();
+    client.read_exact(&mut [0; 1]).unwrap();
+    assert_eq!([a.forward_pids(), b.forward_pids()].concat(), pids);
+
+    kill_forwards(b);
+    assert!(client.read(&mut [0; 1]).is_err(), "a broken stream must not look complete");
+    prints(b, "expose ls", "running");
+
+    // As at a boot in which another program is quicker.
+    a.stop_agent();
+    kill_forwards(a);
+    let rival = eventually(seconds(10), "the port is free", || {
+        a.netns().enter(|| TcpListener::bind("127.0.0.1:7001")).map_err(|error| error.to_string())
+    });
+    a.restart_agent();
+    wait_for_finding(a, ("forward-stopped", "Address already in use"), seconds(20));
+    drop(rival);
+    wait_for_no_finding(a, "forward-stopped", seconds(30));
+
+    a.shell("warren forward rm 7001").ok();
+    a.stop_agent();
+    a.restart_agent();
+    assert!(a.shell("warren forward ls -o json").rows().is_empty() && a.forward_pids().is_empty());
+
+    b.stop_agent();
+    b.shell(&format!("warren reset --config {}", b.write_config().display())).ok();
+    eventually(seconds(5), "the process has gone", || want(b.forward_pids().is_empty(), ()));
+    assert!(!b.dir().join("state/forwards.json").exists());
+}
