@@ -75,7 +75,7 @@ e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs microma
 	@.ci/deps test
 	@$(if $(OLD_HOSTS),WARREN_PREVIOUS_BIN=$$(.ci/release)) THREADS=1 VERBOSE=1 CARGO="$(CARGO)" .ci/orchestrators .ci/tests orchestrators
 
-e2e-stack: ## real Traefik, Prometheus and Compose; needs micromamba and root [MATCH=::traefik::]
+e2e-stack: ## real Traefik, Prometheus, PostgreSQL, Samba and Compose; needs micromamba and root [MATCH=::traefik::]
 	@.ci/deps stack
 	@.ci/server-root >/dev/null
 	@THREADS=$(or $(THREADS),2) CARGO="$(CARGO)" .ci/stack .ci/tests stack
@@ -153,9 +153,10 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,growth,paths,runtimes,simulation,tables,wear (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,expose,growth,paths,runtimes,simulation,tables,wear (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
+	@$(if $(findstring expose,$(ONLY)),.ci/deps stack)
 	@$(if $(findstring paths,$(ONLY)),[ -x target/nebula/root/usr/bin/nebula ] || .ci/unpack-unstable target/nebula nebula)
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))

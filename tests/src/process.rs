@@ -105,6 +105,16 @@ pub fn need(programs: &[&str]) {
     assert!(missing.is_empty(), "not found in PATH: {}", missing.join(", "));
 }
 
+/// The path of one of PostgreSQL's programs. Debian has only wrappers in `PATH`, and not for all of them.
+#[track_caller]
+pub fn postgres_program(name: &str) -> String {
+    need(&["pg_ctlcluster"]);
+    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let newest =
+        versions.map(|version| version.path().join("bin").join(name)).filter(|path| path.exists()).max();
+    newest.unwrap_or_else(|| panic!("PostgreSQL has no {name}")).display().to_string()
+}
+
 /// The Debian packages that provide a program.
 #[track_caller]
 fn packages(program: &str) -> String {

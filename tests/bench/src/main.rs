@@ -18,6 +18,7 @@ mod convergence;
 mod datapath;
 mod deploy;
 mod dns;
+mod expose;
 mod growth;
 mod report;
 mod runtimes;
@@ -40,7 +41,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 17] = [
+const BENCHES: [&str; 18] = [
     "agent",
     "allocation",
     "attach",
@@ -52,6 +53,7 @@ const BENCHES: [&str; 17] = [
     "datapath",
     "deploy",
     "dns",
+    "expose",
     "growth",
     "paths",
     "runtimes",
@@ -65,6 +67,8 @@ const PLAIN: [(&str, Measure); 3] = [
     ("convergence", convergence::measure),
     ("simulation", simulation::measure),
 ];
+/// Benchmarks that need the machine's cgroups or users.
+const AS_ROOT: [(&str, Measure); 2] = [("catalog", catalog::measure), ("expose", expose::measure)];
 
 type Measure = fn() -> io::Result<Vec<Row>>;
 
@@ -105,10 +109,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if wanted("catalog") {
+    for (name, measure) in AS_ROOT.into_iter().filter(|(name, _)| wanted(name)) {
         report::machine(&target);
-        if let Err(error) = catalog::measure().and_then(|rows| report_rows(&target, "catalog", &rows)) {
-            eprintln!("catalog: not measured: {error}");
+        if let Err(error) = measure().and_then(|rows| report_rows(&target, name, &rows)) {
+            eprintln!("{name}: not measured: {error}");
             return ExitCode::FAILURE;
         }
     }

@@ -3,7 +3,7 @@
 mod demo;
 mod package;
 mod programs;
-mod quick_start;
+pub mod quick_start;
 mod releases;
 mod units;
 mod upgrade;

@@ -26,7 +26,7 @@ const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
 /// The number of steps. Hosts that are kept skip the last two.
 pub fn steps(is_kept: bool) -> usize {
-    if is_kept { 17 } else { 19 }
+    if is_kept { 18 } else { 20 }
 }
 
 /// What runs during the demo.
@@ -56,6 +56,7 @@ pub fn run(reporter: &mut Reporter, is_kept: bool) -> Option<Region> {
     reporter.step("the wire shows VXLAN with WireGuard inside", || wire(&region))?;
     reporter.step("a backend is replaced under load", || tables::deploy(&region))?;
     reporter.step("a rule lets one app in, and no other", || tables::rules(&region))?;
+    reporter.step("a server outside of containers gets a name", || tables::expose(&region))?;
     reporter.step("another network sees and reaches nothing", || other_network(&region))?;
     reporter.step("a host cannot reach its own members", || host_is_outside(&region))?;
     reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(&region))?;

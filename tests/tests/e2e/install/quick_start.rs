@@ -14,7 +14,7 @@ use tests::{Lab, eventually, process, seconds, ssh, wait, want};
 const REGION: &str = "blue-otter";
 
 /// Remounts the cgroups read-write, so that a runtime on the machine can create containers.
-const WRITABLE_CGROUPS: &str =
+pub const WRITABLE_CGROUPS: &str =
     "for cgroup in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $cgroup; done";
 
 /// Starts Docker by hand, without activating systemd's `docker.socket`, and imports stand-ins for the README's images.

@@ -1,7 +1,7 @@
-//! The demo's steps for stable addresses and rules. They have networks of their own.
+//! The demo's steps for stable addresses, rules and `expose`. They have networks of their own.
 
 use rustix::process::{Pid, Signal, kill_process};
-use tests::load::Load;
+use tests::load::{Backend, Load};
 use tests::wait::{eventually, pause, seconds, want};
 
 use super::{Region, Workload, connects, lookup, start_container, typed};
@@ -71,4 +71,26 @@ pub fn rules(region: &Region) -> ((), String) {
     assert!(!connects(&job.job.netns(), db.address), "job got through");
     remove(region, "safe", &containers);
     ((), format!("api reaches db, job is refused{created}{allowed}"))
+}
+
+pub fn expose(region: &Region) -> ((), String) {
+    let [a, b, _] = &region.hosts;
+    let created = create(region, "office", "");
+    let _server = Backend::start(&b.netns(), 8080);
+    let exposed = shown(b, "warren expose -d --network office wiki 80=127.0.0.1:8080");
+
+    let line = "warren run --network office curl -sS http://wiki";
+    let page = eventually(seconds(10), "the server answers", || {
+        let outcome = a.run(line);
+        want(outcome.stdout == "ok\n", &outcome).map(|()| outcome.stdout)
+    });
+    b.run("warren expose rm wiki").ok();
+    remove(region, "office", &[]);
+    (
+        (),
+        format!(
+            "a container on host-a reaches port 8080 of host-b{created}{exposed}{}",
+            typed(a, line, &page)
+        ),
+    )
 }
