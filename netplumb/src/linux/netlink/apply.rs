@@ -191,6 +191,11 @@ impl Host {
                 tracing::warn!(name, %error, "failed to remove the VXLAN device: its VNI is not free yet")
             }
         }
+        // An open TAP device would outlive the namespace, and its reader would never turn to the next one.
+        match self.with_socket(name, "remove the TAP device", |rtnl| rtnl.delete_link(TAP)) {
+            Ok(()) | Err(Error::Missing { .. }) => {}
+            Err(error) => tracing::warn!(name, %error, "failed to remove the TAP device"),
+        }
         drop(self.sockets.lock().remove(name));
         self.namespaces.remove(name)
     }

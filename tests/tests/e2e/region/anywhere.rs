@@ -90,6 +90,22 @@ fn every_kind_of_host_reaches_every_other() {
     webs[8].reaches(&webs[4]);
 }
 
+/// The network's namespace goes with a host's last member, and comes back with the next one.
+#[test]
+fn a_member_that_follows_the_last_one_at_once_uses_the_link() {
+    let lab = Lab::new("link-again");
+    let internet = Internet::new(&lab);
+    let site = internet.site(Nat::Masquerade, false);
+    let hosts = [internet.public("open"), internet.remote("nat", &site)];
+    lab::start(&hosts);
+    let server = Web::on(&hosts[1]);
+    wait_for_path(&hosts[0], &hosts[1], "direct", seconds(60));
+
+    let ping =
+        format!("warren run --network {PN} --app job ping -c 1 -i 0.1 -w 20 {}", server.attached.address);
+    hosts[0].shell(&format!("for _ in $(seq 10); do {ping} || exit; done")).ok();
+}
+
 /// Public hosts, and two that only a relay connects.
 fn relayed_pair(internet: &Internet<'_>, relays: &[&str]) -> Vec<Host> {
     let mut hosts: Vec<Host> = relays.iter().map(|name| internet.public(name)).collect();
