@@ -222,9 +222,10 @@ impl LabelFetcher {
         }
         networks.retain(|network, _| self.first_rounds[network] <= now);
 
-        let listing = Listing::new(&state.view, &state.here.host, networks, &self.saved.sources);
+        let previous = self.catalog.listing.borrow().clone();
+        let listing = Listing::new(&state.view, &state.here.host, networks, &self.saved.sources, &previous);
         self.listed_view = Some(state.view.clone());
-        let has_changed = **self.catalog.listing.borrow() != listing;
+        let has_changed = *previous != listing;
         if has_changed {
             self.catalog.listing.send_replace(Arc::new(listing));
         }

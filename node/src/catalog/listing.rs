@@ -67,6 +67,7 @@ impl Listing {
         here: &HostId,
         networks: BTreeMap<NetworkId, NetworkRecord>,
         sources: &BTreeMap<HostId, LabelSource>,
+        previous: &Listing,
     ) -> Listing {
         let faults =
             sources.iter().filter_map(|(host, source)| Some((host.clone(), source.fault?))).collect();
@@ -85,7 +86,7 @@ impl Listing {
             let added = if has_lost || !is_in_subnet {
                 Err(Omission::AddressLost)
             } else {
-                listing.add(member, &members)
+                listing.add(member, &members, previous)
             };
             if let Err(omission) = added {
                 listing.omissions.insert(member.key.clone(), omission);
@@ -122,12 +123,17 @@ impl Listing {
         members
     }
 
-    fn add(&mut self, member: &CatalogMember<'_>, all: &[CatalogMember<'_>]) -> Result<(), Omission> {
+    fn add(
+        &mut self,
+        member: &CatalogMember<'_>,
+        all: &[CatalogMember<'_>],
+        previous: &Listing,
+    ) -> Result<(), Omission> {
         let health = match member.readiness {
             Readiness::Serving => None,
             Readiness::Starting | Readiness::Pending => Some(HealthStatus::Starting),
             Readiness::Unhealthy => Some(HealthStatus::Unhealthy),
-            Readiness::Drained if member.awaits_successor(all) => None,
+            Readiness::Drained if member.was_routed(previous) && member.awaits_successor(all) => None,
             Readiness::Drained
             | Readiness::Stopping
             | Readiness::Joining
@@ -180,6 +186,11 @@ impl Listing {
 }
 
 impl CatalogMember<'_> {
+    /// Whether proxies have used this drained member until now. One that has left never returns.
+    fn was_routed(&self, previous: &Listing) -> bool {
+        previous.containers_of(&self.key).any(|container| container.health() <= Some(HealthStatus::Healthy))
+    }
+
     /// Whether this drained member has successors, but none that a proxy would use yet. The news of a drain can overtake that of
     /// its successor, and a proxy would drop the route in between.
     fn awaits_successor(&self, all: &[CatalogMember<'_>]) -> bool {

@@ -37,6 +37,10 @@ fn source(own: &Entry, answer: Descriptions) -> LabelSource {
 
 /// The listing on host `b`, whose own container has the digit `b`. Host `a` has `theirs`.
 fn listing(own: &Entry, theirs: &Entry, their_answer: Descriptions) -> Listing {
+    listing_after(&Listing::default(), own, theirs, their_answer)
+}
+
+fn listing_after(previous: &Listing, own: &Entry, theirs: &Entry, their_answer: Descriptions) -> Listing {
     let here: HostId = "b".parse().unwrap();
     let view = view(&[
         ("a", Liveness::Alive, std::slice::from_ref(theirs)),
@@ -44,7 +48,7 @@ fn listing(own: &Entry, theirs: &Entry, their_answer: Descriptions) -> Listing {
     ]);
     let sources =
         [("a".parse().unwrap(), source(theirs, their_answer)), (here.clone(), source(own, answer(own, "b")))];
-    Listing::new(&view, &here, BTreeMap::from([(pn(), own.claim.clone())]), &sources.into())
+    Listing::new(&view, &here, BTreeMap::from([(pn(), own.claim.clone())]), &sources.into(), previous)
 }
 
 fn names(listing: &Listing) -> Vec<&str> {
@@ -76,13 +80,17 @@ fn a_host_describes_only_its_own_containers() {
 #[test]
 fn a_drained_container_stays_until_its_successor_is_listed() {
     let mut old = member(1);
-    old.discovery.drained = true;
     let new = member(2);
-    assert_eq!(names(&listing(&old, &new, Descriptions::default())), ["c1"]);
-    assert_eq!(names(&listing(&old, &new, answer(&new, "a"))), ["c2"]);
+    let before = listing(&old, &new, Descriptions::default());
+    old.discovery.drained = true;
+    assert_eq!(names(&listing_after(&before, &old, &new, Descriptions::default())), ["c1"]);
+
+    let after = listing_after(&before, &old, &new, answer(&new, "a"));
+    assert_eq!(names(&after), ["c2"]);
+    assert!(names(&listing_after(&after, &old, &member(3), Descriptions::default())).is_empty());
 
     let worker = Entry { process: "worker".parse().unwrap(), ..member(2) };
-    assert!(names(&listing(&old, &worker, Descriptions::default())).is_empty());
+    assert!(names(&listing_after(&before, &old, &worker, Descriptions::default())).is_empty());
 }
 
 #[test]
