@@ -24,6 +24,7 @@ use netplumb::engine::EngineClient;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 
+pub(super) use self::filters::DockerFilters;
 use self::routes::CatalogSession;
 use super::readers::members_of;
 use super::shared::Catalog;

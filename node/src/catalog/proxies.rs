@@ -100,7 +100,7 @@ fn lists(listing: &Listing, key: &MemberKey) -> bool {
 
 fn may_route_to(reader: &CatalogReader, key: &MemberKey) -> bool {
     match &reader.last_list {
-        Some(list) => lists(&list.listing, key),
+        Some(list) => list.listing.containers_of(key).any(|container| !reader.ignores(container)),
         None => reader.is_awaited,
     }
 }

@@ -11,7 +11,8 @@ use gossip::view::Host;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::listing::Listing;
+use super::docker_api::DockerFilters;
+use super::listing::{ListedContainer, Listing};
 use crate::host::model::{Entry, Journal};
 
 /// How long a container without a stream of events counts as a reader after its last call.
@@ -19,7 +20,8 @@ const READER_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct CatalogReader {
     last_call: Instant,
-    streams: usize,
+    /// The filters of its streams of events.
+    streams: Vec<Arc<DockerFilters>>,
     /// Whether it followed the events of the previous agent, and has not come back yet.
     pub(super) is_awaited: bool,
     pub(super) last_list: Option<ServedList>,
@@ -34,12 +36,17 @@ pub(super) struct ServedList {
 
 impl CatalogReader {
     fn new() -> CatalogReader {
-        CatalogReader { last_call: Instant::now(), streams: 0, is_awaited: false, last_list: None }
+        CatalogReader { last_call: Instant::now(), streams: Vec::new(), is_awaited: false, last_list: None }
     }
 
     /// Whether it follows the events, as proxies do.
     pub(super) fn is_proxy(&self) -> bool {
-        self.streams > 0 || self.is_awaited
+        !self.streams.is_empty() || self.is_awaited
+    }
+
+    /// Whether its filters show that the end of a container is nothing to it.
+    pub(super) fn ignores(&self, container: &ListedContainer) -> bool {
+        !self.streams.is_empty() && !self.streams.iter().any(|filters| filters.match_event("die", container))
     }
 }
 
@@ -51,6 +58,7 @@ pub(super) struct Readers(watch::Sender<BTreeMap<u64, CatalogReader>>);
 pub(super) struct OpenStream {
     readers: Readers,
     cookie: u64,
+    filters: Arc<DockerFilters>,
 }
 
 impl Readers {
@@ -81,12 +89,12 @@ impl Readers {
         self.change(cookie, |reader| reader.last_list = Some(list));
     }
 
-    pub(super) fn open_stream(&self, cookie: u64) -> OpenStream {
+    pub(super) fn open_stream(&self, cookie: u64, filters: Arc<DockerFilters>) -> OpenStream {
         self.change(cookie, |reader| {
-            reader.streams += 1;
+            reader.streams.push(filters.clone());
             reader.is_awaited = false;
         });
-        OpenStream { readers: self.clone(), cookie }
+        OpenStream { readers: self.clone(), cookie, filters }
     }
 
     /// Forgets the readers that have gone or no longer call. Returns the others.
@@ -94,7 +102,7 @@ impl Readers {
         self.0.send_modify(|readers| {
             readers.retain(|cookie, reader| {
                 let is_member = members_of(journal, *cookie).next().is_some();
-                reader.streams > 0 || (is_member && reader.last_call.elapsed() < READER_TIMEOUT)
+                !reader.streams.is_empty() || (is_member && reader.last_call.elapsed() < READER_TIMEOUT)
             });
         });
         self.0.borrow().keys().copied().collect()
@@ -111,7 +119,9 @@ impl Readers {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.readers.change(self.cookie, |reader| reader.streams -= 1);
+        self.readers.change(self.cookie, |reader| {
+            reader.streams.retain(|filters| !Arc::ptr_eq(filters, &self.filters))
+        });
     }
 }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
 
+use super::listeners;
 use super::replicas::{Prospect, has_stable_address, successors};
 use crate::agent::{
     AgentState, Confirmations, Handle, HostRequest, ask_network, confirm_change, lost_at_restart,
@@ -151,7 +152,7 @@ impl<K: Kernel> Drain<'_, K> {
     /// Stops new connections to one container, and waits for its last answers.
     async fn finish(&self, entries: &[Entry], mut notes: Vec<String>) -> Result<DrainOutcome, Error> {
         let mut confirmations = publish(self.handle, entries, true).await?;
-        match timeout_at(self.deadline_of_step(), wait_for_proxies(self.handle, entries)).await {
+        match timeout_at(self.deadline_of_step(), self.wait_for_proxies(entries)).await {
             Ok(failures) => confirmations.extend(failures),
             Err(_) => notes.push(
                 "the time was up before the proxies that read the catalog had dropped its routes".to_owned(),
@@ -168,6 +169,18 @@ impl<K: Kernel> Drain<'_, K> {
             tracing::debug!(container = %entry.container, ?notes, "drained");
         }
         Ok(DrainOutcome { confirmations, notes })
+    }
+
+    /// No proxy has a route to a worker, whose successor would count as starting for a long time.
+    async fn wait_for_proxies(&self, entries: &[Entry]) -> Confirmations {
+        let mut servers = Vec::new();
+        for entry in entries {
+            let sockets = listeners::of_member(self.kernel, entry).await.unwrap_or_default();
+            if sockets.iter().any(|listener| listener.has(entry.address)) {
+                servers.push(entry.clone());
+            }
+        }
+        wait_for_proxies(self.handle, &servers).await
     }
 
     /// When a step has to end that begins now, after the wait for successors.

@@ -18,7 +18,7 @@ use crate::catalog::shared::Catalog;
 
 pub(super) struct EventFeed {
     cookie: u64,
-    filters: DockerFilters,
+    filters: Arc<DockerFilters>,
     states: watch::Receiver<AgentState>,
     listings: watch::Receiver<Arc<Listing>>,
     /// Empty at first, so that there is an event at once: something may have changed since the reader's last list.
@@ -39,7 +39,8 @@ struct ContainerChange {
 
 impl EventFeed {
     pub(super) fn open(catalog: &Catalog, cookie: u64, filters: DockerFilters) -> EventFeed {
-        let stream = catalog.readers.open_stream(cookie);
+        let filters = Arc::new(filters);
+        let stream = catalog.readers.open_stream(cookie, filters.clone());
         catalog.news.notify_one();
         EventFeed {
             cookie,

@@ -24,7 +24,7 @@ enum FilterValues {
 
 /// All filters have to match, each with one of its values. Only `label` needs all of its values.
 #[derive(Default)]
-pub(super) struct DockerFilters(BTreeMap<String, Vec<String>>);
+pub(in crate::catalog) struct DockerFilters(BTreeMap<String, Vec<String>>);
 
 impl DockerFilters {
     pub(super) fn parse(text: &str, known: &[&str]) -> Result<DockerFilters, Error> {
@@ -90,7 +90,7 @@ impl DockerFilters {
             && self.passes("scope", |scope| network["Scope"] == scope)
     }
 
-    pub(super) fn match_event(&self, action: &str, container: &ListedContainer) -> bool {
+    pub(in crate::catalog) fn match_event(&self, action: &str, container: &ListedContainer) -> bool {
         let description = &container.description;
         self.match_container(container)
             && self.passes("type", |kind| kind == "container")

@@ -26,16 +26,20 @@ fn wait_for_event(events: &mut BufReader<UnixStream>, action: &str, name: &str) 
     panic!("the events have ended before {action} for {name}");
 }
 
+fn wait_until_reader_is_known(shop: &Shop) {
+    eventually(seconds(10), "Docker's host knows of the reader", || {
+        let report = shop.host.shell("warren catalog client");
+        want(report.stdout.contains("run this command on a"), report)
+    });
+}
+
 #[test]
 fn each_change_of_a_container_is_an_event() {
     let lab = Lab::new("catalog-events");
     let shop = Shop::start(&lab, &[]);
     let catalog = reader(&shop);
     let mut events = BufReader::new(catalog.send("GET /v1.24/events"));
-    eventually(seconds(10), "Docker's host knows of the reader", || {
-        let report = shop.host.shell("warren catalog client");
-        want(report.stdout.contains("run this command on a"), report)
-    });
+    wait_until_reader_is_known(&shop);
 
     shop.start_container("slow", "");
     wait_for_event(&mut events, "start", "slow");
@@ -70,6 +74,23 @@ fn each_change_of_a_container_is_an_event() {
     wait_for_event(&mut events, "die", "slow");
     shop.host.restart_agent();
     wait_for_event(&mut events, "start", "slow");
+}
+
+#[test]
+fn a_drain_waits_only_for_proxies_that_may_route_to_the_container() {
+    let lab = Lab::new("catalog-bystander");
+    let shop = Shop::start(&lab, &[]);
+    serve(&shop.docker, "unlabelled", "--network shop");
+    shop.start_container("old", "-l warren.app=worker -l traefik.enable=true");
+    shop.start_container("new", "-l warren.app=worker -l traefik.enable=true");
+
+    let catalog = reader(&shop);
+    let _events = catalog.send("GET /events?filters=%7B%22label%22:%5B%22traefik.enable%22%5D%7D");
+    catalog.wait_for(&["new", "old", "unlabelled"]);
+    wait_until_reader_is_known(&shop);
+
+    shop.host.shell("warren drain old").ok();
+    shop.host.shell("warren drain unlabelled").ok();
 }
 
 #[test]
