@@ -7,6 +7,7 @@ use crate::client::Client;
 use crate::client::http::segment;
 use crate::diagnosis::explain::{Explanation, PathEnd, Step, StepState};
 use crate::error::Error;
+use crate::host::projection::Readiness;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -58,7 +59,9 @@ fn end(role: &str, end: &PathEnd) -> Vec<String> {
     let who = format!("{role:<6}{} on {}, member {}{container}", end.address, end.host, end.member);
 
     let mut lines = vec![who, format!("      {}", end.name)];
-    if let Some(readiness) = end.readiness {
+    if end.exposed && end.readiness == Some(Readiness::Unhealthy) {
+        lines.push("      unhealthy: a target of `warren expose` is down".to_owned());
+    } else if let Some(readiness) = end.readiness {
         lines.push(format!("      {}", readiness.explained()));
     }
     lines

@@ -46,6 +46,9 @@ pub struct PathEnd {
     /// Whether it should get connections.
     #[serde(default)]
     pub readiness: Option<Readiness>,
+    /// Whether it stands for a service outside of containers; see `warren expose`.
+    #[serde(default)]
+    pub exposed: bool,
 }
 
 /// Asks a host for the state of the path from one of its members to another member.

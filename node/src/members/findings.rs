@@ -16,7 +16,7 @@ use crate::finding::{Finding, Impact};
 use crate::host::KernelStatus;
 use crate::host::allocation::Ledger;
 use crate::host::model::{Entry, Journal};
-use crate::text::count;
+use crate::text::{count, some_names};
 
 /// How long a member may take to become ready before that is a problem.
 const JOINING_MAX: Duration = Duration::from_secs(20);
@@ -222,6 +222,12 @@ fn unserved_apps(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
                 format!("no container of {names} in {network} is ready, so unready ones get the connections");
             let fix = "find them with `warren ps -a -o wide`, and see why their checks do not pass";
             findings.push(Finding::warning("app-unready", &network, what, fix));
+        }
+        // The exposing hosts have a finding with the reason.
+        for (app, hosts) in apps.unreached.iter().filter(|(_, hosts)| !hosts.contains(&state.here.host)) {
+            let what = format!("a target of the exposed service {app} in {network} is down");
+            let fix = format!("run `warren status` on {}", some_names(hosts));
+            findings.push(Finding::warning("target-down", format!("expose-{app}.{network}"), what, fix));
         }
     }
     findings

@@ -164,6 +164,8 @@ pub(super) struct UnservedApps {
     pub(super) drained: Vec<String>,
     /// Those whose connections go to members that are unhealthy or pending.
     pub(super) unready: Vec<String>,
+    /// The exposed services that no host reaches, each with those hosts.
+    pub(super) unreached: BTreeMap<String, Vec<HostId>>,
 }
 
 pub(super) fn unserved_apps(view: &View, network: NetworkId) -> UnservedApps {
@@ -185,7 +187,11 @@ pub(super) fn unserved_apps(view: &View, network: NetworkId) -> UnservedApps {
             }
         }
 
-        if has_unready {
+        if has_unready && replicas.iter().all(|replica| replica.record.discovery.exposed) {
+            let unhealthy = replicas.iter().filter(|replica| replica.readiness == Readiness::Unhealthy);
+            let hosts = unhealthy.map(|replica| replica.host.clone()).collect();
+            unserved.unreached.insert(app_name(replicas[0].record), hosts);
+        } else if has_unready {
             unserved.unready.push(app_name(replicas[0].record));
         } else if has_drained {
             unserved.drained.push(app_name(replicas[0].record));

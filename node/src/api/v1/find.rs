@@ -265,6 +265,7 @@ fn end(
         name: asked.or_else(longest).unwrap_or_default(),
         container: state.journal.get(member).map(|entry| entry.container.clone()),
         readiness: state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record)),
+        exposed: record.discovery.exposed,
     }
 }
 

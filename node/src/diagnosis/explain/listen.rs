@@ -44,6 +44,12 @@ pub fn listen_step(to: &PathEnd, listeners: Option<&BTreeSet<Listener>>, ports: 
             ),
             "make it listen on 0.0.0.0",
         ),
+        (true, None, Some(ports)) if to.exposed => failed(
+            kind,
+            host,
+            format!("port {ports} is not exposed, or its target is down"),
+            format!("run `warren expose ls` on {}", to.host),
+        ),
         (true, None, Some(ports)) => failed(
             kind,
             host,

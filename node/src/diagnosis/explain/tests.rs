@@ -5,6 +5,7 @@ use super::*;
 fn end(host: &str, last: u8) -> PathEnd {
     PathEnd {
         readiness: None,
+        exposed: false,
         member: format!("{last:016x}").parse().unwrap(),
         host: host.parse().unwrap(),
         network: "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c".parse().unwrap(),

@@ -119,8 +119,8 @@ fn two_hosts_that_expose_a_service_stand_in_for_each_other() {
 #[test]
 fn a_port_is_closed_while_its_target_is_down_and_a_working_target_is_not_probed() {
     let lab = Lab::new("expose-down");
-    let [a] = &region(&lab, ["a"], "");
-    let client = client(a);
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let client = client(b);
     // kubernetes#99850
     let server = a.netns().enter(|| TcpListener::bind("[::1]:3306")).unwrap();
     a.shell("warren expose -d --network shop --balance off db [::1]:3306 161/udp").ok();
@@ -134,7 +134,13 @@ fn a_port_is_closed_while_its_target_is_down_and_a_working_target_is_not_probed(
     wait_for_finding(a, ("target-down", "db:3306"), seconds(10));
     wait_for_finding(a, ("target-down", "db:161/udp"), seconds(10));
     assert_refused(client.ask_tcp(address, 3306));
-    assert_eq!(a.shell("warren explain client db:3306").code, 7);
+    wait_for_finding(b, ("target-down", "exposed service db"), seconds(10));
+    assert!(!a.shell("warren status --all").stdout.contains("app-unready"));
+    let explanation = b.shell("warren explain client db:3306");
+    assert!(
+        explanation.code == 7 && explanation.stdout.contains("`warren expose ls` on a"),
+        "{explanation:?}"
+    );
 
     let _servers = [3306, 161].map(|port| Echo::serve(a.netns(), "db", port));
     reaches(&client, "db", 3306, "db");
