@@ -23,6 +23,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::host::HostState;
 use crate::host::model::{Forward, ItemFile, ItemId};
+use crate::networks::records::is_removed;
 
 /// The longest pause between two attempts to start a stored forward.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
@@ -100,7 +101,7 @@ impl Forwards {
             return Ok(StartedForward { id, changed: false, notes });
         }
 
-        let started = launch(&self.socket, &forward, is_new).await?;
+        let started = self.launch(&forward, is_new).await?;
         self.failures.lock().remove(&id);
         self.store(id, Some(forward)).await?;
         Ok(started)
@@ -125,6 +126,17 @@ impl Forwards {
             remove_sockets(&forward);
         }
         Ok(())
+    }
+
+    async fn launch(&self, forward: &Forward, is_new: bool) -> Result<StartedForward, Error> {
+        // The attach would create the network again, without its settings.
+        let state = self.handle.snapshot();
+        let network = &forward.network;
+        if is_removed(&state.view, &state.journal, network.id(&state.here.region)) {
+            return Err(Error::not_found(format!("the network {network} was removed"))
+                .hint(format!("create it again with `warren network create {network}`")));
+        }
+        launch(&self.socket, forward, is_new).await
     }
 
     async fn store(&self, id: String, forward: Option<Forward>) -> Result<(), Error> {
@@ -159,7 +171,7 @@ impl Forwards {
     }
 
     async fn restart(&self, id: &str, forward: &Forward) {
-        let result = launch(&self.socket, forward, false).await;
+        let result = self.launch(forward, false).await;
         let before = self.failures.lock().remove(id);
         let Err(error) = result else {
             tracing::info!(id, "started a stored forward");

@@ -2,6 +2,7 @@
 
 use std::iter;
 
+use gossip::View;
 use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::record::{MemberState, NetworkRecord, Toggle};
 use ipnet::{IpNet, Ipv4Net};
@@ -15,6 +16,7 @@ use crate::host::allocation::allocator::AddressRequirement;
 use crate::host::allocation::networks::setting_counter_bound;
 use crate::host::allocation::{Attempt, Requirements};
 use crate::host::model::Entry;
+use crate::host::model::Journal;
 use crate::host::{HostState, limit};
 use crate::text::{count, some_names};
 
@@ -64,10 +66,7 @@ pub(super) fn create_network(
             .into());
     }
 
-    // The record of the host that has removed the network arrives before its list of removals.
-    let is_announced =
-        local.view.hosts.values().any(|host| host.records.host.removed_networks.contains(&network));
-    if is_announced || local.journal.host.removals.networks.get(&network).is_some() {
+    if has_removal(&local.view, &local.journal, network) {
         local.journal_mut().announce_removals().networks.undo(network);
     }
     local.journal_mut().host.inherited.remove(&network);
@@ -75,10 +74,32 @@ pub(super) fn create_network(
     Ok(record)
 }
 
+fn has_removal(view: &View, journal: &Journal, network: NetworkId) -> bool {
+    // The record of the host that has removed the network arrives before its list of removals.
+    let is_announced = view.hosts.values().any(|host| host.records.host.removed_networks.contains(&network));
+    is_announced || journal.host.removals.networks.get(&network).is_some()
+}
+
+fn is_wanted(view: &View, network: NetworkId) -> bool {
+    view.is_in_use(network) || view.hosts.values().any(|host| host.records.keeps(network))
+}
+
+/// Whether a network was removed, and nobody has created or used it since.
+pub(crate) fn is_removed(view: &View, journal: &Journal, network: NetworkId) -> bool {
+    has_removal(view, journal, network) && !is_wanted(view, network)
+}
+
 /// Removes a network without members that was created here, or whose creator is gone.
 pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
     let network = written.id(&local.here.region);
     limit::check(&local.here, &local.view, network)?;
+    for (id, forward) in local.journal.host.forwards.iter() {
+        if forward.network.id(&local.here.region) == network {
+            return Err(Error::conflict(format!("{written} is used by {id} on this host"))
+                .hint(format!("run `warren {} rm {id}` first", forward.command)));
+        }
+    }
+
     let live = local.view.members().filter(|(.., record)| record.state != MemberState::Released);
     let members = live.filter(|(_, _, of, ..)| **of == network).count();
     if members > 0 {
@@ -107,7 +128,7 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
 
 /// Takes a network out of the runtimes of all hosts, unless a host keeps it or has members in it.
 pub(crate) fn remove_if_unused(local: &mut HostState, network: NetworkId) {
-    if local.view.is_in_use(network) || local.view.hosts.values().any(|host| host.records.keeps(network)) {
+    if is_wanted(&local.view, network) {
         return;
     }
 
