@@ -35,6 +35,7 @@ use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 #[derive(Debug, clap::Args)]
 #[command(
     subcommand_negates_reqs = true,
+    override_usage = "warren forward [OPTIONS] --network <NETWORK> <NAME:PORT>...\n       warren forward <COMMAND>",
     long_about = "Forward ports of this host into a private network, until interrupted, or with -d for good.\n\nThe name is \
                   looked up for each connection, which waits up to 30 s for a container to accept it. The host gets no \
                   interface or route. `warren expose` does the reverse."

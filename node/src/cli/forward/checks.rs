@@ -99,7 +99,8 @@ pub(super) fn check_new(client: &Client, forward: &Forward) -> Result<Vec<String
     // An attach would create a mistyped network.
     let network = client.get::<NetworkDetail>(&format!("/v1/networks/{}", forward.network))?.row;
     if forward.command == ForwardCommand::Forward {
-        return check_private_targets(forward, &network).map(|()| Vec::new());
+        check_private_targets(forward, &network)?;
+        return Ok(Vec::from_iter((network.rules == RuleMode::Enforce).then(|| rule_note(forward))));
     }
 
     check_domains(forward, &network)?;
@@ -130,6 +131,14 @@ pub(super) fn check_new(client: &Client, forward: &Forward) -> Result<Vec<String
         ));
     }
     Ok(notes)
+}
+
+fn rule_note(forward: &Forward) -> String {
+    let Forward { network, app, .. } = forward;
+    let target = forward.ports[0].target_text();
+    format!(
+        "{network} enforces rules, so the app {app} needs one, such as `warren allow --network {network} {app} {target}`"
+    )
 }
 
 fn is_in_network(address: IpAddr, network: &NetworkRow) -> bool {

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::checks::check_form;
 use super::process::{ForwardProcess, StartReason};
+use crate::api::NetworkDetail;
 use crate::cli::output::{Output, note};
 use crate::client::Client;
 use crate::client::http::segment;
@@ -17,9 +18,15 @@ use crate::text::some_names;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ForwardSubcommand {
-    /// List those of this host
-    Ls,
-    /// End one, with all of its ports and connections
+    /// List the listeners of this host, with their targets and states
+    #[command(alias = "list")]
+    Ls {
+        /// Only in this network
+        #[arg(long)]
+        network: Option<IdOrName<NetworkId>>,
+    },
+    /// End a forward or an exposed service, with all of its ports and connections
+    #[command(alias = "remove")]
     Rm {
         /// Its name, one of its listeners or targets, or its id in the list
         name: String,
@@ -44,33 +51,49 @@ pub fn run(
     client: &Client,
     direction: ForwardCommand,
     command: ForwardSubcommand,
-    mut network: Option<IdOrName<NetworkId>>,
+    network: Option<IdOrName<NetworkId>>,
     out: &Output,
 ) -> Result<ExitCode, Error> {
-    if let ForwardSubcommand::Rm { network: Some(own), .. } = &command {
-        network = Some(own.clone());
-    }
+    let (ForwardSubcommand::Ls { network: own } | ForwardSubcommand::Rm { network: own, .. }) = &command;
     let mut rows: Vec<ForwardRow> = client.get("/v1/forwards")?;
-    rows.retain(|row| {
-        row.forward.command == direction
-            && network.as_ref().is_none_or(|network| *network == row.forward.network)
-    });
+    rows.retain(|row| row.forward.command == direction);
+    if let Some(network) = own.clone().or(network) {
+        let spellings = spellings(client, network);
+        rows.retain(|row| spellings.contains(&row.forward.network));
+    }
 
     match command {
-        ForwardSubcommand::Ls => out.rows(&rows, &["ID", "NETWORK", "PORTS", "STORED", "STATE"], cells),
+        ForwardSubcommand::Ls { .. } => {
+            out.rows(&rows, &["ID", "NETWORK", "PORTS", "STORED", "STATE"], cells)
+        }
         ForwardSubcommand::Rm { name, .. } => {
-            let id = find(&rows, direction, &name)?;
+            let row = find(&rows, direction, &name)?;
+            let id = &row.id;
             client.delete(&format!("/v1/forwards/{}", segment(id)))?;
-            out.one(&json!({ "removed": id }), id, || vec![format!("removed {id}")]);
+            out.one(&json!({ "removed": id }), id, || {
+                vec![format!("removed {id}: {}", ports_text(&row.forward))]
+            });
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
+/// The name and the id of a network. A stored forward may outlive its network.
+fn spellings(client: &Client, network: IdOrName<NetworkId>) -> Vec<IdOrName<NetworkId>> {
+    match client.get::<NetworkDetail>(&format!("/v1/networks/{network}")) {
+        Ok(NetworkDetail { row, .. }) => {
+            vec![network, IdOrName::new(row.network, None), IdOrName::new(row.network, row.name)]
+        }
+        Err(_) => vec![network],
+    }
+}
+
+fn ports_text(forward: &Forward) -> String {
+    let ports = forward.ports.iter().map(|port| format!("{} → {}", port.listen, port.target_text()));
+    Vec::from_iter(ports).join(", ")
+}
+
 fn cells(row: &ForwardRow) -> Vec<String> {
-    let ports = Vec::from_iter(
-        row.forward.ports.iter().map(|port| format!("{} → {}", port.listen, port.target_text())),
-    );
     let state = match &row.error {
         Some(error) => format!("stopped: {error}"),
         None if !row.running => "starting".to_owned(),
@@ -79,24 +102,27 @@ fn cells(row: &ForwardRow) -> Vec<String> {
         None => "running".to_owned(),
     };
     let stored = if row.stored { "yes" } else { "no" };
-    vec![row.id.clone(), row.forward.network.to_string(), ports.join(", "), stored.to_owned(), state]
+    vec![row.id.clone(), row.forward.network.to_string(), ports_text(&row.forward), stored.to_owned(), state]
 }
 
-fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Result<&'r str, Error> {
-    let mut ids = Vec::new();
+fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Result<&'r ForwardRow, Error> {
+    let mut matches = Vec::new();
     for row in rows {
         if row.id == name || row.forward.ports.iter().any(|port| has_name(port, name)) {
-            ids.push(row.id.as_str());
+            matches.push(row);
         }
     }
 
     let hint = format!("`warren {direction} ls` lists them, with their ids");
-    match ids[..] {
-        [id] => Ok(id),
+    match matches[..] {
+        [row] => Ok(row),
         [] => {
             Err(Error::not_found(format!("no `warren {direction}` on this host matches {name}")).hint(hint))
         }
-        _ => Err(Error::conflict(format!("{name} matches {}", some_names(ids))).hint(hint)),
+        _ => {
+            Err(Error::conflict(format!("{name} matches {}", some_names(matches.iter().map(|row| &row.id))))
+                .hint(hint))
+        }
     }
 }
 

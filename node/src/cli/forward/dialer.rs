@@ -31,6 +31,8 @@ const PRIVATE_TIMEOUT: Duration = Duration::from_millis(1500);
 const OUTSIDE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause after all containers have failed.
 const RETRY: Duration = Duration::from_millis(200);
+/// How long a connection waits for a container before its target is reported as down.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The pause while the queue of a Unix socket is full.
 const QUEUE_RETRY: Duration = Duration::from_millis(10);
 
@@ -84,19 +86,33 @@ impl Dialer {
     /// Probes an outside TCP target, and only resolves any other. Servers such as MySQL ban a client for many empty
     /// connections, so this must not run while the target works.
     pub(super) async fn check(&self) -> Result<(), String> {
+        self.check_within(LOOKUP_TIMEOUT + 3 * OUTSIDE_TIMEOUT).await
+    }
+
+    pub(super) async fn check_within(&self, limit: Duration) -> Result<(), String> {
         if self.port.udp || !self.is_outside() {
-            self.resolve().await;
-            return self.addresses().map(drop);
+            return self.check_name().await;
         }
 
-        let result = timeout(LOOKUP_TIMEOUT + 3 * OUTSIDE_TIMEOUT, self.connect()).await;
+        let result = timeout(limit, self.connect()).await;
         let result = result.unwrap_or_else(|_| Err(self.failure(&io::ErrorKind::TimedOut.into())));
         result.map(drop).inspect_err(|reason| self.note_down(reason))
     }
 
+    async fn check_name(&self) -> Result<(), String> {
+        let was_unknown = self.addresses().is_err();
+        self.resolve().await;
+        self.addresses().inspect_err(|reason| self.note_down(reason))?;
+        if was_unknown {
+            self.note_up();
+        }
+        Ok(())
+    }
+
     /// Opens a connection. Waits for a container to accept it, but not for a server outside.
     pub(super) async fn connect(&self) -> Result<AsyncFd<Socket>, String> {
-        let deadline = Instant::now() + PATIENCE;
+        let started = Instant::now();
+        let deadline = started + PATIENCE;
         loop {
             let result = match &self.port.target {
                 PortAddress::Unix(path) => self.connect_unix(path).await,
@@ -104,6 +120,11 @@ impl Dialer {
             };
             if result.is_ok() || self.is_outside() || Instant::now() >= deadline {
                 return result.inspect(|_| self.note_up());
+            }
+            if let Err(reason) = result
+                && started.elapsed() >= REPORT_DELAY
+            {
+                self.note_down(&reason);
             }
             sleep(RETRY).await;
         }
@@ -135,10 +156,11 @@ impl Dialer {
         connect_within(OUTSIDE_TIMEOUT, &address).await.map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => {
                 format!(
-                    "{} is closed to other users: expose it again with --group and the socket's group",
-                    path.display()
+                    "{} is closed to other users: run `warren expose rm {}`, and expose it again with --group and the socket's group",
+                    path.display(), self.id
                 )
             }
+            io::ErrorKind::NotFound => format!("{} does not exist", path.display()),
             _ => self.failure(&error),
         })
     }

@@ -35,6 +35,8 @@ use crate::members::forwards::status::{ForwardStatus, StatusFile, remove_sockets
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a process without a status file asks the agent instead.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the start waits for a target. A slower one is probed again.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartReason {
@@ -212,7 +214,7 @@ impl ForwardProcess {
         let dialers = Vec::from_iter(
             ports.iter().map(|port| Dialer::new(&self.id, port, self.name_server, faults.clone())),
         );
-        let checks = join_all(dialers.iter().map(Dialer::check)).await;
+        let checks = join_all(dialers.iter().map(|dialer| dialer.check_within(FIRST_CHECK_TIMEOUT))).await;
 
         let connections = Arc::new(Semaphore::new(tcp::connections_max()));
         let flows = Arc::new(Semaphore::new(udp::FLOWS_MAX));

@@ -10,7 +10,7 @@ use hickory_proto::rr::Name;
 use crate::host::model::PortAddress;
 
 const LISTEN_FORMS: &str = "use a port, an address such as 127.0.0.1:8080, or a path such as /run/api.sock";
-const TARGET_FORM: &str = "use a container's name and its port, such as api:3000; --listen sets the host's port, and \
+const TARGET_FORM: &str = "use a container's name and its port, such as api:3000; --listen or 8080=api:3000 sets the host's port, and \
                            `warren expose` leads the other way";
 const EXPOSED_FORMS: &str = "use an address or a name with a port, such as 127.0.0.1:5432, [::1]:5432 or nas.lan:161/udp; \
                              80=127.0.0.1:8080 gives the containers another port";

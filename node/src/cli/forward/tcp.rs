@@ -72,7 +72,7 @@ impl TcpPort {
                 }
             } else {
                 sleep(REFRESH_INTERVAL).await;
-                self.dialer.resolve().await;
+                _ = self.dialer.check().await;
             }
         }
     }

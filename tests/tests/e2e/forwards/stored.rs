@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use tests::findings::{wait_for_finding, wait_for_no_finding};
 use tests::{Host, Lab, eventually, patience, seconds, want};
 
-use crate::tables::shop::{prints, region};
+use crate::tables::shop::{App, prints, region};
 
 const EXPOSE: &str = "warren expose -d -o json --network shop db 127.0.0.1:5432";
 const FORWARD: &str = "warren forward -d -o json --network shop 7001=db:5432";
@@ -15,6 +15,17 @@ fn kill_forwards(host: &Host) {
     for pid in host.forward_pids() {
         host.run("kill", &["-9", &pid.to_string()]).ok();
     }
+}
+
+/// Takes the port of a forward, as at a boot in which another program is quicker.
+fn take_port(host: &Host) -> TcpListener {
+    host.stop_agent();
+    kill_forwards(host);
+    let rival = eventually(seconds(10), "the port is free", || {
+        host.netns().enter(|| TcpListener::bind("127.0.0.1:7001")).map_err(|error| error.to_string())
+    });
+    host.restart_agent();
+    rival
 }
 
 #[test]
@@ -49,13 +60,7 @@ fn stored_forwards_outlast_agents_and_crashes_until_they_are_removed() {
     assert!(client.read(&mut [0; 1]).is_err(), "a broken stream must not look complete");
     prints(b, "expose ls", "running");
 
-    // As at a boot in which another program is quicker.
-    a.stop_agent();
-    kill_forwards(a);
-    let rival = eventually(seconds(10), "the port is free", || {
-        a.netns().enter(|| TcpListener::bind("127.0.0.1:7001")).map_err(|error| error.to_string())
-    });
-    a.restart_agent();
+    let rival = take_port(a);
     wait_for_finding(a, ("forward-stopped", "Address already in use"), seconds(20));
     drop(rival);
     wait_for_no_finding(a, "forward-stopped", seconds(30));
@@ -69,4 +74,43 @@ fn stored_forwards_outlast_agents_and_crashes_until_they_are_removed() {
     b.shell(&format!("warren reset --config {}", b.write_config().display())).ok();
     eventually(seconds(5), "the process has gone", || want(b.forward_pids().is_empty(), ()));
     assert!(!b.dir().join("state/forwards.json").exists());
+}
+
+#[test]
+fn a_stored_forward_does_not_bring_a_removed_network_back() {
+    let lab = Lab::new("stored-removed");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let network = a.shell("warren network create back -o json").json()["network"].clone();
+    prints(b, "networks", "back");
+    b.shell(&format!("warren forward -d --network {network} 7001=db:5432")).ok();
+    b.shell("warren network rm back").refused(6, &["warren forward rm"]);
+
+    let rival = take_port(b);
+    eventually(seconds(30), "the network is removed", || {
+        let removal = a.shell("warren network rm back");
+        want(removal.code == 0, removal)
+    });
+    wait_for_finding(b, ("forward-stopped", "back was removed"), seconds(30));
+    drop(rival);
+    b.shell("warren network create back").ok();
+    wait_for_no_finding(b, "forward-stopped", seconds(30));
+
+    assert_eq!(b.shell(&format!("warren forward ls --network {network} -o json")).rows().len(), 1);
+    assert!(b.shell("warren forward list --network shop -o json").rows().is_empty());
+}
+
+#[test]
+fn a_forward_reports_an_unknown_name_and_a_missing_rule() {
+    let lab = Lab::new("forward-nowhere");
+    let [a] = &region(&lab, ["a"], "");
+    a.shell("warren network update shop --rules enforce --yes").ok();
+    let started = a.shell("warren forward -d --network shop 7001=api:3000");
+    wait_for_finding(a, ("target-down", "does not resolve"), seconds(10));
+    let _api = App::start(a, "one", "api", "");
+    wait_for_no_finding(a, "target-down", seconds(10));
+
+    let _client = a.netns().enter(|| TcpStream::connect("127.0.0.1:7001")).unwrap();
+    wait_for_finding(a, ("target-down", "a rule denies"), seconds(10));
+    a.shell(started.stderr.split('`').nth(1).unwrap()).ok();
+    wait_for_no_finding(a, "target-down", seconds(10));
 }
