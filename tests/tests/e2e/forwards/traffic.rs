@@ -57,8 +57,8 @@ fn neither_many_clients_nor_a_slow_one_make_the_process_grow() {
     let server = a.netns().enter(|| TcpListener::bind("127.0.0.1:80")).unwrap();
     a.shell("warren expose -d --network shop --balance off db 80 5432 5432/udp").ok();
     let pid = a.forward_pids()[0];
-    let idle_files = open_files(pid);
     let address = reaches(&client, "db", 5432, "db");
+    let idle_files = open_files(pid);
     let idle_mb = resident_mb(pid).unwrap();
 
     for _ in 0..200 {

@@ -32,13 +32,18 @@ impl Ends<'_> {
 
     fn connect_with(
         &self,
-        connect: impl FnOnce() -> io::Result<TcpStream> + Send,
+        connect: impl Fn() -> io::Result<TcpStream> + Sync,
     ) -> io::Result<(TcpStream, TcpStream)> {
         let listener = self.listen()?;
-        if self.is_exposed {
+        let client = if self.is_exposed {
             listener.accept()?;
-        }
-        let (client, server) = (self.client.enter(connect)?, listener.accept()?.0);
+            eventually(seconds(5), "the port opens after the probe", || {
+                self.client.enter(&connect).map_err(|error| error.to_string())
+            })
+        } else {
+            self.client.enter(&connect)?
+        };
+        let server = listener.accept()?.0;
         [&client, &server].iter().try_for_each(|end| end.set_read_timeout(Some(patience(seconds(10)))))?;
         Ok((client, server))
     }
