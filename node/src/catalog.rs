@@ -10,7 +10,9 @@
 
 pub(crate) mod description;
 mod docker_api;
+mod documents;
 mod fetch;
+mod filters;
 mod findings;
 mod listing;
 mod local;

@@ -1,8 +1,6 @@
 //! The catalog's socket. Anybody may connect: the caller's network namespace decides what it sees.
 
-mod documents;
 mod events;
-mod filters;
 mod routes;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,7 +22,6 @@ use netplumb::engine::EngineClient;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 
-pub(super) use self::filters::DockerFilters;
 use self::routes::CatalogSession;
 use super::readers::members_of;
 use super::shared::Catalog;

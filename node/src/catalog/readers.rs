@@ -11,7 +11,7 @@ use gossip::view::Host;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::docker_api::DockerFilters;
+use super::filters::DockerFilters;
 use super::listing::{ListedContainer, Listing};
 use crate::host::model::{Entry, Journal};
 

@@ -8,10 +8,10 @@ use futures::{Stream, stream};
 use gossip::id::NetworkId;
 use tokio::sync::watch;
 
-use super::documents;
-use super::filters::DockerFilters;
 use crate::agent::AgentState;
 use crate::catalog::description::HealthStatus;
+use crate::catalog::documents;
+use crate::catalog::filters::DockerFilters;
 use crate::catalog::listing::{ListedContainer, Listing};
 use crate::catalog::readers::{OpenStream, members_of};
 use crate::catalog::shared::Catalog;

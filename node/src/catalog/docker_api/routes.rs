@@ -18,9 +18,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use super::documents::{self, API_VERSION};
 use super::events::EventFeed;
-use super::filters::{CONTAINER_FILTERS, DockerFilters, EVENT_FILTERS, NETWORK_FILTERS};
+use crate::catalog::documents::{self, API_VERSION};
+use crate::catalog::filters::{CONTAINER_FILTERS, DockerFilters, EVENT_FILTERS, NETWORK_FILTERS};
 use crate::catalog::listing::{ListedContainer, Listing};
 use crate::catalog::readers::{ServedList, members_of};
 use crate::catalog::shared::Catalog;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::description::HealthStatus;
 use super::documents::network_id;
-use crate::catalog::description::HealthStatus;
-use crate::catalog::listing::ListedContainer;
+use super::listing::ListedContainer;
 use crate::error::Error;
 
 pub(super) const CONTAINER_FILTERS: &[&str] = &["health", "id", "label", "name", "network", "status"];
@@ -24,7 +24,7 @@ enum FilterValues {
 
 /// All filters have to match, each with one of its values. Only `label` needs all of its values.
 #[derive(Default)]
-pub(in crate::catalog) struct DockerFilters(BTreeMap<String, Vec<String>>);
+pub(super) struct DockerFilters(BTreeMap<String, Vec<String>>);
 
 impl DockerFilters {
     pub(super) fn parse(text: &str, known: &[&str]) -> Result<DockerFilters, Error> {
@@ -90,7 +90,7 @@ impl DockerFilters {
             && self.passes("scope", |scope| network["Scope"] == scope)
     }
 
-    pub(in crate::catalog) fn match_event(&self, action: &str, container: &ListedContainer) -> bool {
+    pub(super) fn match_event(&self, action: &str, container: &ListedContainer) -> bool {
         let description = &container.description;
         self.match_container(container)
             && self.passes("type", |kind| kind == "container")

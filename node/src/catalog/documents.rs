@@ -5,8 +5,8 @@ use gossip::id::{IdOrName, NetworkId};
 use gossip::record::NetworkRecord;
 use serde_json::{Map, Value, json};
 
-use crate::catalog::description::HealthStatus;
-use crate::catalog::listing::ListedContainer;
+use super::description::HealthStatus;
+use super::listing::ListedContainer;
 
 /// The version of Docker 25, which is the oldest that the clients of Docker 29 accept. Requests may name any version.
 pub(super) const API_VERSION: &str = "1.44";
