@@ -33,7 +33,7 @@ test-all: ## every test, including those that CI leaves out; needs root
 	@.ci/deps test
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
-	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0} \
+	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0} \
 	  'make e2e-'{podman-network,newest-docker,orchestrators,stack,server} 'make e2e-kernel SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES=clock' \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; $(LIST_SKIPS); exit $$code
