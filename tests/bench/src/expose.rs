@@ -111,7 +111,7 @@ fn start_servers(host: &Host) -> io::Result<[Background; 2]> {
     );
     wait_until_listening(host.netns(), (host.address(), POSTGRES).into());
     pause(seconds(1));
-    host.shell("pgbench -i -h 127.0.0.1 -U postgres").ok();
+    host.shell("pgbench -i -h 127.0.0.1 -U postgres postgres").ok();
 
     Ok([postgres, Background::start(host.netns().command("iperf3"), "-s --logfile /dev/null")])
 }
@@ -139,7 +139,7 @@ fn stream_mbits(client: &Netns, address: IpAddr) -> io::Result<f64> {
 }
 
 fn queries_per_s(client: &Netns, address: IpAddr) -> io::Result<f64> {
-    let report = client.run(&format!("pgbench -n -S -c 4 -T 3 -h {address} -U postgres"));
+    let report = client.run(&format!("pgbench -n -S -c 4 -T 3 -h {address} -U postgres postgres"));
     let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
     rate.ok_or_else(|| io::Error::other(report))
 }
