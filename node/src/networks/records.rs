@@ -15,8 +15,7 @@ use crate::error::Error;
 use crate::host::allocation::allocator::AddressRequirement;
 use crate::host::allocation::networks::setting_counter_bound;
 use crate::host::allocation::{Attempt, Requirements};
-use crate::host::model::Entry;
-use crate::host::model::Journal;
+use crate::host::model::{Entry, Journal};
 use crate::host::{HostState, limit};
 use crate::text::{count, some_names};
 

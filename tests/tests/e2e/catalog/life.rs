@@ -57,6 +57,9 @@ fn each_change_of_a_container_is_an_event() {
     wait_for_event(&mut events, "die", "helper");
     drop(server);
 
+    // prometheus#9116: this one has no address that a reader could use, so it must not be listed.
+    serve(&shop.docker, "on-host", "--network host");
+
     // traefik#13341
     serve(&shop.docker, "late", "");
     shop.run("network connect shop late").ok();

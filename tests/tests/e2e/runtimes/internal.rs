@@ -35,6 +35,15 @@ fn docker_containers_of_an_internal_network_do_not_reach_the_outside() {
     shop.docker.container("db").run(&format!("ping -c 1 -w 20 {}", peer.address));
     wait_for_no_finding(&shop.host, "internal-ignored", seconds(10));
 
+    // moby#36174: a published port opens no way out, as on an internal bridge.
+    shop.run("network create --internal control").ok();
+    for network in ["control", "back"] {
+        shop.run(&format!("run -d --name published --network {network} -p 8080:80 {IMAGE} sleep 1000")).ok();
+        assert_eq!(shop.run("port published").ok().stdout, "", "{network}");
+        assert!(!reaches_outside(&shop.docker.container("published")), "{network}");
+        shop.run("rm -f published").ok();
+    }
+
     shop.other.shell("warren network update back --internal off").ok();
     wait_for_finding(&shop.host, ("runtime-network-wrong", "remove its containers"), seconds(20));
     shop.run("rm -f db app bridged").ok();
