@@ -216,7 +216,7 @@ impl ForwardProcess {
         );
         let checks = join_all(dialers.iter().map(|dialer| dialer.check_within(FIRST_CHECK_TIMEOUT))).await;
 
-        let connections = Arc::new(Semaphore::new(tcp::connections_max()));
+        let connections = tcp::ConnectionLimit::new(self.status.forward.command, self.status.is_stored);
         let flows = Arc::new(Semaphore::new(udp::FLOWS_MAX));
         let mut tasks = JoinSet::new();
         for ((socket, dialer), check) in self.listeners.drain(..).zip(dialers).zip(checks) {

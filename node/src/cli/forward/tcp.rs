@@ -15,6 +15,7 @@ use super::dialer::Dialer;
 use super::listener;
 use super::stream::{StreamEnd, register};
 use crate::cli::output::note;
+use crate::host::model::ForwardCommand;
 
 const CONNECTIONS_MAX: u64 = 8192;
 /// The descriptors that a process needs besides two for each connection.
@@ -25,21 +26,36 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// How many connections a process serves.
-pub(super) fn connections_max() -> usize {
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    (descriptors.saturating_sub(SPARE_DESCRIPTORS) / 2).clamp(1, CONNECTIONS_MAX) as usize
+/// How many connections a process serves. Its ports share the limit.
+#[derive(Clone)]
+pub(super) struct ConnectionLimit {
+    max: usize,
+    room: Arc<Semaphore>,
+}
+
+impl ConnectionLimit {
+    pub(super) fn new(command: ForwardCommand, is_stored: bool) -> ConnectionLimit {
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into());
+        let max = connections_max(command, is_stored, descriptors) as usize;
+        ConnectionLimit { max, room: Arc::new(Semaphore::new(max)) }
+    }
+}
+
+/// Only open files limit `forward` in the foreground, because existing units may rely on that.
+fn connections_max(command: ForwardCommand, is_stored: bool, descriptors: u64) -> u64 {
+    let possible = (descriptors.saturating_sub(SPARE_DESCRIPTORS) / 2).max(1);
+    if command == ForwardCommand::Forward && !is_stored { possible } else { possible.min(CONNECTIONS_MAX) }
 }
 
 struct TcpPort {
     dialer: Dialer,
-    room: Arc<Semaphore>,
+    limit: ConnectionLimit,
     failed_dial: Notify,
 }
 
 /// Returns only if the listener fails.
-pub(super) async fn serve(socket: Socket, dialer: Dialer, room: Arc<Semaphore>) -> io::Error {
-    let port = Arc::new(TcpPort { dialer, room, failed_dial: Notify::new() });
+pub(super) async fn serve(socket: Socket, dialer: Dialer, limit: ConnectionLimit) -> io::Error {
+    let port = Arc::new(TcpPort { dialer, limit, failed_dial: Notify::new() });
     let Err(error) = port.serve(&socket).await;
     error
 }
@@ -93,10 +109,10 @@ impl TcpPort {
                 }
             };
 
-            match self.room.clone().try_acquire_owned() {
+            match self.limit.room.clone().try_acquire_owned() {
                 Ok(permit) => _ = tokio::spawn(self.clone().forward(client, permit)),
                 Err(_) => {
-                    self.dialer.faults.note_refusal(format!("{} connections", connections_max()));
+                    self.dialer.faults.note_refusal(format!("{} connections", self.limit.max));
                     _ = client.set_linger(Some(Duration::ZERO));
                 }
             }
@@ -121,5 +137,17 @@ impl TcpPort {
         };
 
         tokio::try_join!(client.copy_to(&server), server.copy_to(&client)).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_open_files_limit_a_forward_in_the_foreground() {
+        assert_eq!(connections_max(ForwardCommand::Forward, false, 100_160), 50_000);
+        assert_eq!(connections_max(ForwardCommand::Forward, true, 100_160), 8192);
+        assert_eq!(connections_max(ForwardCommand::Expose, false, 100_160), 8192);
     }
 }
