@@ -134,7 +134,7 @@ impl NetnsRef {
     ///
     /// Errors: [`Error::NetnsGone`], [`Error::NetnsRecycled`], [`Error::NotNetns`], [`Error::NotPermitted`].
     pub fn open(&self) -> Result<OwnedFd, Error> {
-        let netns = open(&self.path)?;
+        let netns = self.open_path()?;
         self.verify(netns.as_fd(), || ())?;
         Ok(netns)
     }
@@ -143,8 +143,18 @@ impl NetnsRef {
     ///
     /// Errors: as [`NetnsRef::open`].
     pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, Error> {
-        let netns = open(&self.path)?;
+        let netns = self.open_path()?;
         self.verify(netns.as_fd(), work)
+    }
+
+    /// With a reused process id, `/proc/PID/fd/N` can be any file. Opening it could block, as with a FIFO.
+    fn open_path(&self) -> Result<OwnedFd, Error> {
+        let is_other_file = self.path.starts_with("/proc")
+            && rustix::fs::statfs(&self.path).is_ok_and(|system| system.f_type != NSFS_MAGIC);
+        if is_other_file {
+            return Err(Error::NetnsRecycled(self.path.clone()));
+        }
+        open(&self.path)
     }
 
     fn verify<T: Send>(&self, netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> Result<T, Error> {
@@ -152,6 +162,10 @@ impl NetnsRef {
         match checked.and_then(|result: io::Result<Option<T>>| result) {
             Ok(Some(done)) => Ok(done),
             Ok(None) => Err(Error::NetnsRecycled(self.path.clone())),
+            // The path now leads to another kind of namespace.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+                Err(Error::NetnsRecycled(self.path.clone()))
+            }
             Err(error) => Err(entering(&self.path, error)),
         }
     }
@@ -315,6 +329,24 @@ impl Namespaces {
             Ok(self.directory.join(name))
         } else {
             Err(Error::BadName(name.to_owned()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd as _;
+    use std::os::unix::net::UnixDatagram;
+
+    use super::*;
+
+    #[test]
+    fn a_descriptor_that_has_become_another_file_counts_as_reused() {
+        let socket = UnixDatagram::unbound().unwrap();
+        let device = File::open("/dev/null").unwrap();
+        for descriptor in [socket.as_raw_fd(), device.as_raw_fd()] {
+            let stored = NetnsRef { path: format!("/proc/self/fd/{descriptor}").into(), cookie: 1 };
+            assert!(matches!(stored.open(), Err(Error::NetnsRecycled(_))));
         }
     }
 }
