@@ -118,7 +118,7 @@ impl FoundChain {
 
 impl NamedChain {
     /// The requests that create the chain, or replace what the table has under its name.
-    pub(super) fn replacing(&self, table: &str, found: Option<&FoundChain>) -> Vec<NfTablesMessage> {
+    fn replacing(&self, table: &str, found: Option<&FoundChain>) -> Vec<NfTablesMessage> {
         let NamedChain { name, base, rules } = self;
         let mut requests = match found {
             Some(found) if found.has_hook_of(self) => vec![flush(table, name)],

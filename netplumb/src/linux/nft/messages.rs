@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use netlink_packet_core::{DefaultNla, Nla as _};
 use netlink_packet_netfilter::nftables::{
     ChainAttribute, ChainMessage, DataAttribute, ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage,
     SetElementAttribute, SetElementList, SetElementMessage, TableAttribute, TableFlags, TableMessage,
@@ -24,6 +25,12 @@ pub(super) fn create_table(table: &str) -> NfTablesMessage {
     NfTablesMessage::NewTable(TableMessage {
         attributes: vec![TableAttribute::Name(table.to_owned()), awake],
     })
+}
+
+/// Creates a table that the kernel deletes when the last copy of the requesting socket is closed.
+pub(super) fn create_owned_table(table: &str) -> NfTablesMessage {
+    let attributes = vec![TableAttribute::Name(table.to_owned()), TableAttribute::Flags(TableFlags::Owner)];
+    NfTablesMessage::NewTable(TableMessage { attributes })
 }
 
 pub(super) fn delete_table(table: &str) -> NfTablesMessage {
@@ -55,11 +62,20 @@ pub(super) fn flush(table: &str, chain: &str) -> NfTablesMessage {
 }
 
 pub(super) fn append(table: &str, chain: &str, rule: Rule) -> NfTablesMessage {
-    let attributes = vec![
-        RuleAttribute::Table(table.to_owned()),
-        RuleAttribute::Chain(chain.to_owned()),
-        RuleAttribute::Expressions(rule.into_iter().map(ListAttribute::Element).collect()),
-    ];
+    append_encoded(table, chain, encode_rule(rule))
+}
+
+/// A rule's expressions as bytes, which are cheap to copy and to send.
+pub(super) fn encode_rule(rule: Rule) -> RuleAttribute {
+    let expressions = RuleAttribute::Expressions(rule.into_iter().map(ListAttribute::Element).collect());
+    let mut bytes = vec![0; expressions.value_len()];
+    expressions.emit_value(&mut bytes);
+    RuleAttribute::Other(DefaultNla::new(expressions.kind(), bytes))
+}
+
+pub(super) fn append_encoded(table: &str, chain: &str, rule: RuleAttribute) -> NfTablesMessage {
+    let attributes =
+        vec![RuleAttribute::Table(table.to_owned()), RuleAttribute::Chain(chain.to_owned()), rule];
     NfTablesMessage::NewRule(RuleMessage { attributes })
 }
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use netlink_packet_netfilter::nftables::{
     DataAttribute, ListAttribute, NfTablesMessage, SetAttribute, SetElementAttribute, SetElementList,
-    SetElementMessage, SetFlags, SetMessage, TableAttribute, TableFlags, TableMessage,
+    SetElementMessage, SetFlags, SetMessage,
 };
 
-use super::messages::{append, create, create_table, delete_table, discard_table, flush};
+use super::messages::{append, create, create_owned_table, create_table, delete_table, discard_table, flush};
 use super::rule::{PortMapping, base_chain, nat};
 use super::socket::{BatchEnd, NftSocket};
 use super::{DNS, DNS_HOOK, DNS_NAT, NftError, nft_error, open, rule, send_with_port_mapping};
@@ -65,7 +65,7 @@ impl RedirectOwner {
 
     /// Removes the redirect, if it exists.
     pub fn remove(&mut self) -> Result<(), NftError> {
-        let requests = [removal(), vec![create_owned_table(), delete_table(TABLE)]].concat();
+        let requests = [removal(), vec![create_owned_table(TABLE), delete_table(TABLE)]].concat();
         self.0.batch(requests, BatchEnd::Commit).map_err(|error| nft_error("remove the DNS redirect", error))
     }
 }
@@ -86,11 +86,12 @@ fn installation(listener: SocketAddrV4, bypass: Bypass, mapping: PortMapping) ->
     let (table, mut requests, rules) = match bypass {
         Bypass::Closed => (
             CLOSED_TABLE,
-            vec![create_owned_table(), delete_table(TABLE), create_table(CLOSED_TABLE)],
+            vec![create_owned_table(TABLE), delete_table(TABLE), create_table(CLOSED_TABLE)],
             rule::exclusive_dns(listener, mapping),
         ),
         Bypass::Open { source, lease } => {
-            let requests = [removal(), vec![create_owned_table()], renewal(*listener.ip(), lease).into()];
+            let requests =
+                [removal(), vec![create_owned_table(TABLE)], renewal(*listener.ip(), lease).into()];
             (TABLE, requests.concat(), rule::leased_dns(listener, mapping, source, LEASE))
         }
     };
@@ -100,11 +101,6 @@ fn installation(listener: SocketAddrV4, bypass: Bypass, mapping: PortMapping) ->
         requests.extend(rules.into_iter().map(|rule| append(table, chain, rule)));
     }
     requests
-}
-
-fn create_owned_table() -> NfTablesMessage {
-    let attributes = vec![TableAttribute::Name(TABLE.to_owned()), TableAttribute::Flags(TableFlags::Owner)];
-    NfTablesMessage::NewTable(TableMessage { attributes })
 }
 
 /// The batch that removes `CLOSED_TABLE`, which has no owner.

@@ -4,8 +4,9 @@
 //! only set elements, without reading the table: this module remembers what it has installed.
 
 mod balancer;
+mod change;
 mod direction;
-mod expressions;
+pub(super) mod expressions;
 mod filter;
 pub(crate) mod translations;
 
@@ -17,8 +18,9 @@ use std::sync::{Arc, mpsc};
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use parking_lot::Mutex;
 
+use self::change::TableChange;
 use super::content::{FoundTable, NamedChain, TableContent};
-use super::messages::{Element, delete, discard_table, element_messages};
+use super::messages::{Element, discard_table};
 use super::socket::foreign::ForeignChanges;
 use super::socket::{BatchEnd, NftSocket};
 use super::{BALANCER, FILTER, NftError, READ, TABLE, flows, intact_guard, nft_error};
@@ -83,12 +85,28 @@ enum Remembered<T> {
     Altered,
 }
 
-type Contents<T> = Mutex<BTreeMap<String, Remembered<T>>>;
+/// The tables of one kind.
+struct Contents<T> {
+    by_member: BTreeMap<String, Remembered<T>>,
+    /// The next member is likely to need the same.
+    last_change: Option<TableChange<T>>,
+}
+
+impl<T: Layout> Contents<T> {
+    fn new() -> Contents<T> {
+        Contents { by_member: BTreeMap::new(), last_change: None }
+    }
+
+    fn change(&mut self, old: &Arc<T>, new: &Arc<T>) -> &TableChange<T> {
+        self.last_change.take_if(|change| !change.is_between(old, new));
+        self.last_change.get_or_insert_with(|| TableChange::between(old, new))
+    }
+}
 
 /// The tables that this process has installed, by member. Its methods work in the calling thread's namespace.
 pub(crate) struct MemberTables {
-    balancers: Contents<Balancer>,
-    filters: Contents<Filter>,
+    balancers: Mutex<Contents<Balancer>>,
+    filters: Mutex<Contents<Filter>>,
     /// What other programs had done when each member's tables were last checked.
     checked: Mutex<BTreeMap<String, ForeignChanges>>,
     /// Closing a socket after a transaction waits for an RCU grace period, so another thread does it.
@@ -112,8 +130,8 @@ impl MemberTables {
             .name("nft-close".into())
             .spawn(move || sockets.into_iter().for_each(drop))?;
         Ok(MemberTables {
-            balancers: Mutex::default(),
-            filters: Mutex::default(),
+            balancers: Mutex::new(Contents::new()),
+            filters: Mutex::new(Contents::new()),
             checked: Mutex::default(),
             closer,
         })
@@ -148,8 +166,8 @@ impl MemberTables {
     /// Forgets a member whose tables are gone.
     pub(crate) fn forget(&self, member: &str) {
         self.checked.lock().remove(member);
-        self.balancers.lock().remove(member);
-        self.filters.lock().remove(member);
+        self.balancers.lock().by_member.remove(member);
+        self.filters.lock().by_member.remove(member);
     }
 
     /// Checks the content of all of a member's tables.
@@ -201,36 +219,37 @@ fn error<T: Layout>(source: io::Error) -> Error {
 
 /// Changes a table in one batch. Returns its former content, if that is known.
 fn set<T: Layout>(
-    contents: &Contents<T>,
+    contents: &Mutex<Contents<T>>,
     socket: &mut NftSocket,
     member: &str,
     ifname: &str,
     new: &Arc<T>,
 ) -> io::Result<Option<Arc<T>>> {
     let (table, mut contents) = (format!("{}{member}", T::PREFIX), contents.lock());
-    let former = match contents.insert(member.to_owned(), Remembered::Altered) {
+    let former = match contents.by_member.insert(member.to_owned(), Remembered::Altered) {
         Some(Remembered::Written(former)) if former.version() == new.version() => Some(former),
         _ => None,
     };
-    let former =
-        former.filter(|former| socket.batch(changes(&table, &**former, new), BatchEnd::Commit).is_ok());
+    let former = former.filter(|former| {
+        socket.batch(contents.change(former, new).requests(&table), BatchEnd::Commit).is_ok()
+    });
     if former.is_none() {
         let found = FoundTable::read(socket, &table, T::SETS)?;
         let place = Place::of(socket, ifname);
         content(&table, &**new, place).write(socket, &found)?;
         T::finish(socket, &table, place, &found);
     }
-    contents.insert(member.to_owned(), Remembered::Written(new.clone()));
+    contents.by_member.insert(member.to_owned(), Remembered::Written(new.clone()));
     Ok(former)
 }
 
-fn remove<T: Layout>(contents: &Contents<T>, socket: &mut NftSocket, member: &str) -> io::Result<()> {
-    contents.lock().remove(member);
+fn remove<T: Layout>(contents: &Mutex<Contents<T>>, socket: &mut NftSocket, member: &str) -> io::Result<()> {
+    contents.lock().by_member.remove(member);
     socket.batch(discard_table(&format!("{}{member}", T::PREFIX)), BatchEnd::Commit)
 }
 
 fn observe<T: Layout>(
-    contents: &Contents<T>,
+    contents: &Mutex<Contents<T>>,
     socket: &mut NftSocket,
     member: &str,
     ifname: &str,
@@ -238,11 +257,11 @@ fn observe<T: Layout>(
     let (table, mut contents) = (format!("{}{member}", T::PREFIX), contents.lock());
     let found = FoundTable::read(socket, &table, T::SETS)?;
     if !found.exists {
-        contents.remove(member);
+        contents.by_member.remove(member);
         return Ok(None);
     }
     let remembered =
-        contents.entry(member.to_owned()).or_insert_with(|| Remembered::Inherited(found.clone()));
+        contents.by_member.entry(member.to_owned()).or_insert_with(|| Remembered::Inherited(found.clone()));
     Ok(Some(match remembered {
         Remembered::Written(value)
             if content(&table, &**value, Place::of(socket, ifname)).is_intact(&found) =>
@@ -271,23 +290,4 @@ fn content<T: Layout>(table: &str, value: &T, place: Place<'_>) -> TableContent 
     let elements = value.entries().iter().flat_map(|(address, entry)| value.elements(*address, entry, None));
     let (name, declarations) = (table.to_owned(), T::declarations(table, place));
     TableContent { name, declarations, chains, sets: T::SETS, elements: elements.collect() }
-}
-
-/// The batch that turns the shared chains and the elements of `old` into those of `new`.
-fn changes<T: Layout>(table: &str, old: &T, new: &T) -> Vec<NfTablesMessage> {
-    let differing = |of: &T, other: &T| -> Vec<Element> {
-        let entries =
-            of.entries().iter().map(|(address, entry)| (*address, entry, other.entries().get(address)));
-        let entries = entries.filter(|(_, entry, other)| *other != Some(entry));
-        entries.flat_map(|(address, entry, other)| of.elements(address, entry, other)).collect()
-    };
-    let (before, after) = (old.shared(), new.shared());
-    let removed = differing(old, new).into_iter().map(|element| Element { data: None, ..element });
-    let mut requests = Vec::from_iter(
-        after.difference(&before).flat_map(|shared| T::shared_chain(shared).replacing(table, None)),
-    );
-    requests.extend(element_messages(table, removed).map(NfTablesMessage::DeleteSetElement));
-    requests.extend(element_messages(table, differing(new, old)).map(NfTablesMessage::NewSetElement));
-    requests.extend(before.difference(&after).map(|shared| delete(table, &T::shared_chain(shared).name)));
-    requests
 }
