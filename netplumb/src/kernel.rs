@@ -99,7 +99,7 @@ pub trait Kernel: Send + Sync + 'static {
         }
     }
 
-    /// Sets the namespaces that [`Kernel::changed`] reports on.
+    /// Sets the namespaces that [`Kernel::changed`] reports on, and in which handshakes are kept from crossing.
     fn watch(&self, owned: &OwnedObjects) -> impl Future<Output = ()> + Send;
 
     /// Waits until something changes in a watched namespace, and returns the locations of the changes. Detects changes

@@ -18,6 +18,7 @@ pub mod cost;
 pub mod dns;
 pub mod docker;
 pub mod findings;
+pub mod first_calls;
 pub mod flow;
 pub mod footprint;
 pub mod forge;

@@ -82,14 +82,15 @@ pub(crate) fn encode(request: impl NetlinkSerializable, flags: u16, sequence: u3
     bytes
 }
 
-fn receive(socket: &Socket) -> io::Result<Vec<u8>> {
+/// Reads one datagram without waiting.
+pub(crate) fn receive(socket: &Socket) -> io::Result<Vec<u8>> {
     let mut datagram = Vec::with_capacity(DATAGRAM_BYTES);
     socket.recv(&mut datagram, libc::MSG_DONTWAIT)?;
     Ok(datagram)
 }
 
 /// The payload of a reply. None if the message ends the exchange without an error.
-fn payload(message: &[u8]) -> io::Result<Option<&[u8]>> {
+pub(crate) fn payload(message: &[u8]) -> io::Result<Option<&[u8]>> {
     let payload = &message[HEADER_BYTES..];
     if !matches!(kind(message), NLMSG_DONE | NLMSG_ERROR) {
         return Ok(Some(payload));

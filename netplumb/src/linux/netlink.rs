@@ -14,6 +14,7 @@ pub(crate) mod probe;
 mod route;
 mod search;
 mod socket;
+mod tiebreaks;
 mod underlay;
 mod watch;
 mod wireguard;
@@ -35,6 +36,7 @@ pub use underlay::{
 };
 
 use self::socket::Rtnl;
+use self::tiebreaks::Tiebreaks;
 use self::watch::NamespaceWatch;
 use self::wireguard::Wireguard;
 use super::netns::{self, Namespaces};
@@ -79,6 +81,7 @@ struct Host {
     /// Reports changes in the namespaces of owned objects.
     watch: NamespaceWatch,
     wireguard: Wireguard,
+    tiebreaks: Mutex<Tiebreaks>,
     tables: MemberTables,
     cookie: u64,
     /// Whether firewall rules can be installed. Cached, because checking requires an nf_tables transaction.
@@ -113,6 +116,7 @@ impl NetlinkKernel {
             sockets: Mutex::default(),
             watch: NamespaceWatch::open(),
             wireguard,
+            tiebreaks: Mutex::default(),
             tables: MemberTables::new().map_err(failed)?,
             cookie: netns::cookie().map_err(failed)?,
             nf_tables: nft::is_supported(),
@@ -257,7 +261,12 @@ impl Kernel for NetlinkKernel {
 
     async fn watch(&self, owned: &OwnedObjects) {
         let owned = owned.clone();
+        let runtime = tokio::runtime::Handle::current();
         let watched = self.blocking(move |host| {
+            // The engine copes with handshakes that cross.
+            if matches!(host.wireguard, Wireguard::Kernel) {
+                host.tiebreaks.lock().follow(&owned, &host.namespaces, &runtime);
+            }
             host.watch.follow(&host.locations(&owned), &host.underlay);
             Ok(())
         });

@@ -14,6 +14,7 @@ pub mod redirect;
 mod rule;
 mod socket;
 pub(crate) mod tables;
+pub(crate) mod tiebreak;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -63,6 +63,9 @@ impl Host {
                 self.wireguard.create(member, interface, binding.as_fd(), *port, config)
             }
             Op::Container { member, interface, change, .. } => {
+                if matches!(change, ContainerChange::InterfaceKey(_) | ContainerChange::ReplacePeers(_)) {
+                    self.tiebreaks.lock().pause_for_new_key();
+                }
                 container::apply((&self.wireguard, &self.tables), member, interface, change)
             }
         }

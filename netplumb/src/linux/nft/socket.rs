@@ -43,6 +43,8 @@ pub(super) enum BatchEnd {
 /// sends the request, so calls never wait.
 pub(super) struct NftSocket {
     socket: Socket,
+    /// The family of its tables.
+    family: NetfilterProtoFamily,
     sequence: u32,
 }
 
@@ -54,7 +56,11 @@ impl AsFd for NftSocket {
 
 impl NftSocket {
     pub(super) fn open() -> io::Result<NftSocket> {
-        Ok(NftSocket { socket: connect(NETLINK_NETFILTER)?, sequence: 0 })
+        NftSocket::open_for(NetfilterProtoFamily::Inet)
+    }
+
+    pub(super) fn open_for(family: NetfilterProtoFamily) -> io::Result<NftSocket> {
+        Ok(NftSocket { socket: connect(NETLINK_NETFILTER)?, family, sequence: 0 })
     }
 
     /// Takes over another process's socket and discards any unread replies.
@@ -62,7 +68,7 @@ impl NftSocket {
         // SAFETY: the descriptor is open, and its ownership moves to the socket.
         let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };
         while socket.recv_from_full().is_ok() {}
-        NftSocket { socket, sequence: 0 }
+        NftSocket { socket, family: NetfilterProtoFamily::Inet, sequence: 0 }
     }
 
     pub(super) fn inner(&self) -> &Socket {
@@ -87,14 +93,14 @@ impl NftSocket {
 
     /// The undecoded attributes of each reply.
     pub(super) fn dump_raw(&self, request: NfTablesMessage) -> io::Result<Vec<Vec<u8>>> {
-        let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request);
+        let request = NetfilterMessage::new(NetfilterHeader::new(self.family, 0, 0), request);
         let attributes = |reply: &[u8]| reply.get(NFGENMSG_BYTES..).map(<[u8]>::to_vec);
         Ok(dump(&self.socket, request, usize::MAX, attributes)?.0)
     }
 
     /// The undecoded attributes of the only reply.
     pub(super) fn get(&self, request: NfTablesMessage) -> io::Result<Vec<u8>> {
-        let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0), request);
+        let request = NetfilterMessage::new(NetfilterHeader::new(self.family, 0, 0), request);
         Ok(get(&self.socket, request)?.get(NFGENMSG_BYTES..).unwrap_or_default().to_vec())
     }
 
@@ -166,7 +172,7 @@ impl NftSocket {
         // The first and last message of a batch have no address family.
         let family = match inner {
             NetfilterMessageInner::None(_) => NetfilterProtoFamily::Unspec,
-            _ => NetfilterProtoFamily::Inet,
+            _ => self.family,
         };
         encode(NetfilterMessage::new(NetfilterHeader::new(family, 0, resource), inner), flags, self.sequence)
     }

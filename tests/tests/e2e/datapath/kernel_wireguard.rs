@@ -3,7 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use tests::first_calls::FirstCaller;
 use tests::ids::{AP, PN, name};
+use tests::line::{Line, LineShape};
 use tests::pulse::{self, Pulse, PulseStats};
 use tests::traffic::Echo;
 use tests::wait::{patience, timed};
@@ -193,6 +195,33 @@ fn traffic_survives_the_death_of_agent_and_engine() {
         let found = fixture.webs[0].0.addresses(&name(AP, PN));
         want(found.len() == 2, found)
     });
+}
+
+#[test]
+#[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
+fn first_calls_in_both_directions_do_not_wait_for_a_second_handshake() {
+    let lab = Lab::new("tiebreak");
+    let hosts = lab.region(&["a", "b"]);
+    let callers = Vec::from_iter((0..8).map(|number| FirstCaller::attach(&hosts[number % 2], number)));
+    let _line = Line::insert(lab.underlay(), 1, LineShape { delay_ms: 10, ..LineShape::default() });
+
+    // The table ends with its agent, and the next one installs it again.
+    let network = hosts[0].inner(&format!("net-{PN}"));
+    hosts[0].kill_agent();
+    assert_eq!(network.run("nft list tables"), "");
+    hosts[0].restart_agent();
+    eventually(seconds(5), "the table is back", || {
+        let rules = network.run("nft list ruleset");
+        want(rules.contains("queue"), rules)
+    });
+
+    let mut times = Vec::new();
+    for (position, caller) in callers.iter().enumerate() {
+        times.extend(callers[..position].iter().filter_map(|other| caller.meet(other)));
+    }
+    // Twelve of the 28 pairs share a host.
+    assert!(times.len() >= 20, "too many pairs had met before: {times:?}");
+    assert!(times.iter().all(|time| *time < seconds(4)), "{times:?}");
 }
 
 /// Key rotation must not stall traffic, even though kernel WireGuard supports only one key per interface, and retries a

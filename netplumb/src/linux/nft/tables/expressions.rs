@@ -1,4 +1,4 @@
-//! Expressions and sets that the balancer and the filter share. Pure.
+//! Expressions and sets that several tables share. Pure.
 //!
 //! The numbers are from include/uapi/linux/netfilter/nf_tables.h.
 
@@ -15,14 +15,14 @@ use crate::model::tables::STABLE_RANGE;
 pub(super) type Expression = Vec<ExpressionAttribute>;
 
 /// nft's type ids, which `nft list` needs.
-pub(super) const IPV4_ADDR: u32 = 7;
+pub(crate) const IPV4_ADDR: u32 = 7;
 pub(super) const IPV6_ADDR: u32 = 8;
 pub(super) const INET_SERVICE: u32 = 13;
 pub(super) const MARK: u32 = 19;
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 
 pub(super) const TCP: u8 = 6;
-pub(super) const UDP: u8 = 17;
+pub(crate) const UDP: u8 = 17;
 pub(super) const SYN: u8 = 0x02;
 pub(super) const RST: u8 = 0x04;
 pub(super) const ACK: u8 = 0x10;
@@ -33,7 +33,7 @@ pub(super) const ESTABLISHED: u32 = 2;
 pub(super) const RELATED: u32 = 4;
 
 /// A set with keys of this type and length, and further attributes.
-pub(super) fn set(
+pub(crate) fn set(
     table: &str,
     name: &str,
     (key_type, key_bytes): (u32, u32),
@@ -67,7 +67,7 @@ pub(super) fn map(name: &str, destination: Register) -> Expression {
 }
 
 /// Whether the key in the first register is in a set, or is missing from it.
-pub(super) fn is_in(name: &str, is_in: bool) -> Expression {
+pub(crate) fn is_in(name: &str, is_in: bool) -> Expression {
     lookup(name, Lookup::Flags(u32::from(!is_in)))
 }
 
