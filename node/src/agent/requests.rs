@@ -67,7 +67,8 @@ impl Registry {
 
     /// Runs a task until the agent stops. Its result is ignored, so that it can end with `?` when the agent stops.
     pub(crate) fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
-        self.tasks.spawn(task.map(drop));
+        // Without the box, each task would get its own copy of tokio's machinery.
+        self.tasks.spawn(task.map(drop).boxed());
     }
 
     /// Answers the requests of one type, each in a task of its own. `None` means that there is no response.
