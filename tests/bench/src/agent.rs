@@ -24,7 +24,7 @@ const REGIONS: [(Size, f64); 2] = [
     (Size { hosts: 1000, members: 10, networks: 2, interval: Duration::from_secs(1) }, 150.0),
 ];
 /// Target for an idle agent's CPU use, as a multiple of the lower bound: the digests alone, over one QUIC connection.
-const TARGET_CPU: f64 = 3.0;
+const TARGET_CPU: f64 = 2.0;
 /// Duration of the measurement. It spans one audit interval, so that all periodic work is included.
 const MEASURED_S: u64 = 30;
 /// How long to wait before measuring. After the last attach, the agent initiates handshakes for 10 s, and raises the

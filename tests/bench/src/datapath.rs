@@ -38,7 +38,7 @@ pub const PARTS: [&str; 2] = ["observation", "throughput"];
 /// Number of rounds unless `ROUNDS` is set.
 const ROUNDS: usize = 5;
 /// Targets for one TCP stream, as multiples of what other tunnels carry in the same run.
-const TARGET_STREAM: [(&str, f64); 3] = [(bare_tunnel::NAME, 0.8), (peers::GO, 1.5), (peers::BORINGTUN, 8.0)];
+const TARGET_STREAM: [(&str, f64); 3] = [(bare_tunnel::NAME, 0.9), (peers::GO, 1.5), (peers::BORINGTUN, 8.0)];
 /// Target for the CPU time per Gbit, as a multiple of the minimal tunnel's.
 const TARGET_CPU: f64 = 1.25;
 /// Target for small datagrams, as a multiple of what each other WireGuard implementation carries.
@@ -254,7 +254,7 @@ fn disable_offloads(hosts: &[Host; 2]) {
     }
 }
 
-fn median(figures: impl Iterator<Item = f64>) -> f64 {
+pub fn median(figures: impl Iterator<Item = f64>) -> f64 {
     let mut figures: Vec<f64> = figures.collect();
     figures.sort_by(f64::total_cmp);
     figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)

@@ -26,9 +26,13 @@ const NETWORK_SIZES: [usize; 3] = [50, 1000, 5000];
 const WINDOW: usize = 20;
 const BRIDGE: &str = "Docker bridge";
 
-/// The rows that should take half as long as with 0.3.0.
-const HALVED: [&str; 3] =
-    ["plain, 250 local: attach", "400 rules, 1000 in all: attach", "stable addresses, 100 local: drain"];
+/// The rows that should take half as long as with 0.3.0, or for the last one, with 0.5.0.
+const HALVED: [&str; 4] = [
+    "plain, 250 local: attach",
+    "400 rules, 1000 in all: attach",
+    "stable addresses, 100 local: drain",
+    "stable addresses, 500 local: drain",
+];
 /// A row, and its limit as a multiple of another.
 const RATIOS: [(&str, f64, &str); 4] = [
     ("plain, 1000 in all: remote attach, CPU", 1.5, "plain, 50 in all: remote attach, CPU"),

@@ -19,7 +19,9 @@ mod datapath;
 mod deploy;
 mod dns;
 mod expose;
+mod first_calls;
 mod growth;
+mod instructions;
 mod report;
 mod runtimes;
 mod simulation;
@@ -41,7 +43,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 18] = [
+const BENCHES: [&str; 20] = [
     "agent",
     "allocation",
     "attach",
@@ -54,7 +56,9 @@ const BENCHES: [&str; 18] = [
     "deploy",
     "dns",
     "expose",
+    "first-calls",
     "growth",
+    "instructions",
     "paths",
     "runtimes",
     "simulation",
@@ -69,6 +73,9 @@ const PLAIN: [(&str, Measure); 3] = [
 ];
 /// Benchmarks that need the machine's cgroups or users.
 const AS_ROOT: [(&str, Measure); 2] = [("catalog", catalog::measure), ("expose", expose::measure)];
+/// Benchmarks for the emulated machine of `make bench-kernel`. They run only if they are named.
+const EMULATED: [(&str, Measure); 2] =
+    [("first-calls", first_calls::measure), ("instructions", instructions::measure)];
 
 type Measure = fn() -> io::Result<Vec<Row>>;
 
@@ -111,6 +118,16 @@ fn main() -> ExitCode {
     }
     for (name, measure) in AS_ROOT.into_iter().filter(|(name, _)| wanted(name)) {
         report::machine(&target);
+        if let Err(error) = measure().and_then(|rows| report_rows(&target, name, &rows)) {
+            eprintln!("{name}: not measured: {error}");
+            return ExitCode::FAILURE;
+        }
+    }
+    for (name, measure) in EMULATED.into_iter().filter(|(name, _)| !selected.is_empty() && wanted(name)) {
+        if env::var_os("WARREN_TEST_OWN_MACHINE").is_none() {
+            eprintln!("{name} needs an emulated machine: make bench-kernel ONLY={name}");
+            return ExitCode::from(2);
+        }
         if let Err(error) = measure().and_then(|rows| report_rows(&target, name, &rows)) {
             eprintln!("{name}: not measured: {error}");
             return ExitCode::FAILURE;
