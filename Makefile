@@ -10,6 +10,8 @@ LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of mis
 RELEASE ?= $(lastword $(file <tests/releases/list))
 RELEASE_ID = $(subst .,_,$(RELEASE))
 COMMIT_SEED = $(shell echo $$((0x$$(git rev-parse HEAD | cut -c1-7))))
+# Changes with every edit of a file that git does not ignore.
+SOURCE_HASH = $(shell git ls-files -z --cached --others --exclude-standard | sort -z | xargs -0 sha256sum 2>&1 | sha256sum | cut -c1-12)
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
@@ -29,10 +31,11 @@ test: ## unit tests, simulation, and an end-to-end test of each feature
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=1..20'; code=$$?; $(LIST_SKIPS); exit $$code
 
-test-all: ## every test, including those that CI leaves out; needs root
+test-all: ## every test, including those that CI leaves out; needs root [RESUME=1]
 	@.ci/deps test
-	@rm -f target/left-out
-	@.ci/steps '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
+	@$(if $(filter-out 0,$(RESUME)),,rm -f target/left-out target/passed-*)
+	@.ci/steps --record target/passed-$(SOURCE_HASH) \
+	  '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0} \
 	  'make e2e-'{podman-network,newest-docker,orchestrators,stack,server} 'make e2e-kernel SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES=clock' \
@@ -162,9 +165,10 @@ bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,cat
 	$(if $(BEFORE),WARREN_BIN=$(abspath $(BEFORE)) target/release/warren-bench $(ONLY))
 	$(if $(findstring catalog,$(ONLY)),.ci/stack) target/release/warren-bench $(ONLY)
 
-bench-kernel: ## the attach benchmark on kernel WireGuard, native or in QEMU
+bench-kernel: ONLY = attach,first-calls,instructions
+bench-kernel: ## benchmarks on kernel WireGuard, in QEMU [ONLY=attach,first-calls,instructions KERNEL=newest]
 	$(CARGO) build --release -p node -p bench --bin warren --bin warren-bench
-	@BENCH=attach tests/kernel/run
+	@BENCH=$(ONLY) tests/kernel/run
 
 fuzz: ## fuzz the resolver and link datagrams: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
 	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: cargo install cargo-fuzz" >&2; exit 1; }
