@@ -83,7 +83,8 @@ pub trait Kernel: Send + Sync + 'static {
     /// Applies one op. Ops are idempotent.
     fn apply(&self, op: &Op) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// Applies ops in order and stops as soon as an essential op fails. Returns one result for each op that was tried.
+    /// Applies ops in order, and none that depends on an essential one that has failed. Returns one result for each op
+    /// up to the last that was tried.
     fn apply_all(&self, ops: &[Op]) -> impl Future<Output = Vec<Result<(), Error>>> + Send {
         async move {
             let mut results = Vec::with_capacity(ops.len());

@@ -37,7 +37,7 @@ const SYSCTLS: [(&str, &str); 10] = [
 ];
 
 thread_local! {
-    /// Whether [`on_thread`] started this thread.
+    /// Whether this module started this thread.
     static IS_TEMPORARY: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -97,6 +97,34 @@ pub fn cookie_of(socket: BorrowedFd<'_>) -> io::Result<u64> {
 /// Errors: the thread cannot be started.
 pub fn batch<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     on_thread(|| Ok(work()))
+}
+
+/// Like [`batch`] for each of many items, on several threads. Returns the results in the order of the items.
+pub(crate) fn in_parallel<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    const THREADS_MAX: usize = 4;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let share = items.len().div_ceil(cores.min(THREADS_MAX)).max(1);
+
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for chunk in items.chunks(share) {
+            threads.push(std::thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, || {
+                IS_TEMPORARY.set(true);
+                Vec::from_iter(chunk.iter().map(&work))
+            }));
+        }
+
+        let mut results = Vec::new();
+        for (thread, chunk) in threads.into_iter().zip(items.chunks(share)) {
+            match thread {
+                Ok(thread) => {
+                    results.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                }
+                Err(_) => results.extend(chunk.iter().map(&work)),
+            }
+        }
+        results
+    })
 }
 
 /// Runs `work`, which may change its thread's namespace, without changing the caller's.
@@ -339,6 +367,14 @@ mod tests {
     use std::os::unix::net::UnixDatagram;
 
     use super::*;
+
+    #[test]
+    fn parallel_work_has_a_result_for_each_item_in_order() {
+        for count in 0..10 {
+            let items = Vec::from_iter(0..count);
+            assert_eq!(in_parallel(&items, |item| *item), items);
+        }
+    }
 
     #[test]
     fn a_descriptor_that_has_become_another_file_counts_as_reused() {

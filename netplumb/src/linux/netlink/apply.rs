@@ -17,14 +17,22 @@ use crate::model::observed::{PortFlags, TAP, port_name};
 use crate::model::op::{BindingChange, ContainerChange, FabricChange, Op};
 use crate::model::state::{InterfaceRef, Mac, OwnedObjects, Vtep};
 
+/// Fewer changes of balancers are not worth more threads.
+const PARALLEL_MIN: usize = 4;
+
 impl Host {
     /// Applies ops in order until an essential one fails. Successive changes in one container enter its namespace only
-    /// once, and successive peer updates are sent to the engine together.
+    /// once, and successive peer updates are sent to the engine together. Successive balancers belong to different members,
+    /// and change in parallel: nf_tables has a lock for each namespace.
     pub(super) fn apply_all(&self, ops: &[Op]) -> Vec<Result<(), Error>> {
         let mut results = Vec::with_capacity(ops.len());
         while let Some(op) = ops.get(results.len()) {
-            let rest = &ops[results.len()..];
-            if let Some((member, interface, _)) = container_change(op) {
+            let done = results.len();
+            let rest = &ops[done..];
+            let balancers = rest.iter().take_while(|op| is_balancer(op)).count();
+            if balancers >= PARALLEL_MIN {
+                results.extend(netns::in_parallel(&rest[..balancers], |op| self.apply(op)));
+            } else if let Some((member, interface, _)) = container_change(op) {
                 let here = rest
                     .iter()
                     .map_while(container_change)
@@ -42,7 +50,7 @@ impl Host {
             } else {
                 results.push(self.apply(op));
             }
-            if results.last().is_some_and(Result::is_err) && ops[results.len() - 1].is_essential() {
+            if rest.iter().zip(&results[done..]).any(|(op, result)| result.is_err() && op.is_essential()) {
                 break;
             }
         }
@@ -271,6 +279,10 @@ impl Host {
         let target = self.open_namespace(binding)?;
         self.with_socket(fabric, "create a veth", |rtnl| rtnl.create_veth(port, target.as_fd(), mac, mtu))
     }
+}
+
+fn is_balancer(op: &Op) -> bool {
+    matches!(op, Op::Container { change: ContainerChange::Balancer { .. }, .. })
 }
 
 /// The op as a peer update, if it is one.

@@ -225,21 +225,26 @@ fn set<T: Layout>(
     ifname: &str,
     new: &Arc<T>,
 ) -> io::Result<Option<Arc<T>>> {
-    let (table, mut contents) = (format!("{}{member}", T::PREFIX), contents.lock());
-    let former = match contents.by_member.insert(member.to_owned(), Remembered::Altered) {
+    let table = format!("{}{member}", T::PREFIX);
+    let mut former = match contents.lock().by_member.insert(member.to_owned(), Remembered::Altered) {
         Some(Remembered::Written(former)) if former.version() == new.version() => Some(former),
         _ => None,
     };
-    let former = former.filter(|former| {
-        socket.batch(contents.change(former, new).requests(&table), BatchEnd::Commit).is_ok()
-    });
+
+    if let Some(old) = &former {
+        // Other threads change other members, so the lock ends before the transaction.
+        let requests = contents.lock().change(old, new).requests(&table);
+        if socket.batch(requests, BatchEnd::Commit).is_err() {
+            former = None;
+        }
+    }
     if former.is_none() {
         let found = FoundTable::read(socket, &table, T::SETS)?;
         let place = Place::of(socket, ifname);
         content(&table, &**new, place).write(socket, &found)?;
         T::finish(socket, &table, place, &found);
     }
-    contents.by_member.insert(member.to_owned(), Remembered::Written(new.clone()));
+    contents.lock().by_member.insert(member.to_owned(), Remembered::Written(new.clone()));
     Ok(former)
 }
 
