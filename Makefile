@@ -22,7 +22,7 @@ help: ## this list
 
 demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leaves them running
 	@.ci/deps demo
-	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 6 minutes on two cores."
+	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 5 minutes on two cores."
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo $(if $(filter-out 0,$(KEEP)),--keep)
 
@@ -43,7 +43,7 @@ test-all: ## every test, including those that CI leaves out; needs root [RESUME=
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,fallback,static} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
+	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,check-memory,fallback,static} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	CARGO="$(CARGO)" .ci/deny check --hide-inclusion-graph --allow duplicate licenses bans sources
@@ -191,6 +191,7 @@ fmt: ## format the code
 	$(CARGO) fmt --all
 
 install: ## the command, its units, manual pages and completions: make install [PREFIX=/usr/local] [DESTDIR=]
+	@node/dist/check-memory
 	$(CARGO) build --release -p node --bin warren
 	$(ROOT) env DESTDIR=$(DESTDIR) PREFIX=$(PREFIX) node/dist/install
 

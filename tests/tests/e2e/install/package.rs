@@ -63,6 +63,33 @@ fn make_install_and_uninstall_are_complete() {
     }
 }
 
+/// What `make install` says first on a machine with this much memory and swap, and this limit on a parent cgroup.
+fn memory_warning(free_gb: u64, swap_gb: u64, limit: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = dir.path();
+    fs::create_dir_all(machine.join("proc/self")).unwrap();
+    fs::create_dir_all(machine.join("sys/fs/cgroup/user")).unwrap();
+    let meminfo = format!("MemAvailable: {} kB\nSwapFree: {} kB\n", free_gb << 20, swap_gb << 20);
+    fs::write(machine.join("proc/meminfo"), meminfo).unwrap();
+    fs::write(machine.join("proc/self/cgroup"), "0::/user/shell\n").unwrap();
+    fs::write(machine.join("sys/fs/cgroup/user/memory.max"), limit).unwrap();
+
+    let mut command =
+        process::command(&root().join("node/dist/check-memory").display().to_string(), Place::Here);
+    let output = command.env("ROOT_DIR", machine).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+#[test]
+fn a_small_machine_is_told_how_to_build_elsewhere() {
+    for warning in [memory_warning(2, 0, "max"), memory_warning(16, 0, "2147483648")] {
+        assert!(warning.contains("only 2048 MB") && warning.contains("make static"), "{warning}");
+    }
+    assert_eq!(memory_warning(16, 0, "max"), "");
+    assert_eq!(memory_warning(2, 4, "max"), "");
+}
+
 #[test]
 #[ignore = "needs a package: `make deb-check` builds it and runs this"]
 fn the_package_installs_upgrades_and_purges() {
