@@ -89,6 +89,9 @@ struct Host {
 }
 
 impl NetlinkKernel {
+    /// The kernel modules that keep handshakes from crossing.
+    pub const TIEBREAK_MODULES: &str = "nft_queue and nfnetlink_queue";
+
     /// Uses the calling thread's namespace as the host's, and keeps the agent's own namespaces as mounts in
     /// `<run_dir>/netns/`. `engine` runs WireGuard if the kernel does not. If the kernel does, the engine's interfaces
     /// are removed.
@@ -126,6 +129,11 @@ impl NetlinkKernel {
     /// Whether WireGuard runs in the kernel rather than in the engine.
     pub fn uses_kernel_wireguard(&self) -> bool {
         matches!(self.0.wireguard, Wireguard::Kernel)
+    }
+
+    /// Why handshakes can cross in one of the networks. None if each has its tiebreak, or needs none. Blocks.
+    pub fn tiebreak_error(&self) -> Option<String> {
+        self.0.tiebreaks.lock().error()
     }
 
     /// Opens a network's TAP device.

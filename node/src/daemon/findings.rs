@@ -1,9 +1,10 @@
-//! What is wrong around the agent's process: with its engine, its configuration and its VXLAN port.
+//! What is wrong around the agent's process: with its engine, its kernel, its configuration and its VXLAN port.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
+use netplumb::NetlinkKernel;
 use netplumb::engine::EngineClient;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -17,7 +18,12 @@ use crate::host::allocation::Ledger;
 /// How long a test of the VXLAN port is reused. It may create a device, and anyone can start it by reading the metrics.
 const PORT_TEST_REUSE: Duration = Duration::from_secs(5);
 
-pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<EngineClient>) {
+pub(super) fn report(
+    findings: &Findings,
+    config: Arc<Config>,
+    engine: Arc<EngineClient>,
+    kernel: Arc<NetlinkKernel>,
+) {
     report_vxlan_port(findings, config.clone());
     findings.add(move |_, ledger| {
         let mut found = taken_vnis(config.underlay.vxlan_port, ledger);
@@ -25,10 +31,25 @@ pub(super) fn report(findings: &Findings, config: Arc<Config>, engine: Arc<Engin
             let (what, fix) = ("the engine is not responding", "see `journalctl -u warren -u warren-engine`");
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }
+        found.extend(missing_tiebreak(&config, &kernel));
         found.extend(missing_listen_addresses(&config));
         found.extend(changed_configuration(&config));
         found
     });
+}
+
+fn missing_tiebreak(config: &Config, kernel: &NetlinkKernel) -> Option<Finding> {
+    let error = kernel.tiebreak_error()?;
+    let what = format!(
+        "two containers that first call each other at the same moment may wait 5 s, because the kernel refuses to queue \
+         their handshakes: {error}"
+    );
+    let fix = format!(
+        "Install or allow the kernel modules {}, and wait a minute. If that does not help, set `wireguard.backend` to \
+         `userspace`, and restart the agent",
+        NetlinkKernel::TIEBREAK_MODULES
+    );
+    Some(Finding::warning("tiebreak-missing", &config.host, what, fix))
 }
 
 fn changed_configuration(config: &Config) -> Option<Finding> {

@@ -119,7 +119,7 @@ async fn serve(
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
     let agent = super::start((*config).clone(), seams).await?;
     agent.handle.metrics.set_engine(engine.clone());
-    findings::report(&agent.findings, config.clone(), engine.clone());
+    findings::report(&agent.findings, config.clone(), engine.clone(), agent.kernel.clone());
     let (runtime_networks, follow_networks) =
         networks::follow(config.clone(), agent.handle.clone(), &agent.findings);
     let api = ApiState {

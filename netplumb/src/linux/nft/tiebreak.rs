@@ -62,6 +62,7 @@ impl Tiebreak {
 
         let tiebreak = Tiebreak(socket);
         tiebreak.bind_queue()?;
+        tiebreak.check_refusal()?;
         Ok(tiebreak)
     }
 
@@ -108,6 +109,22 @@ impl Tiebreak {
 
         self.0.inner().set_no_enobufs(true)?;
         self.send(libc::NFQNL_MSG_CONFIG, attributes)
+    }
+
+    /// Fails if the kernel has refused the last request. Leaves a queued packet in the socket.
+    fn check_refusal(&self) -> io::Result<()> {
+        const REFUSAL_BYTES_MAX: usize = 1024;
+        let mut datagram = Vec::with_capacity(REFUSAL_BYTES_MAX);
+        if let Err(error) = self.0.inner().recv(&mut datagram, libc::MSG_DONTWAIT | libc::MSG_PEEK)
+            && error.kind() != io::ErrorKind::WouldBlock
+        {
+            return Err(error);
+        }
+
+        for message in messages(&datagram) {
+            payload(message)?;
+        }
+        Ok(())
     }
 
     fn release(&self, packet: &DelayedPacket) -> io::Result<()> {
