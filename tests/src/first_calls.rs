@@ -1,10 +1,11 @@
 //! Two containers that call each other for the first time, and at the same moment.
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Barrier;
 use std::time::Duration;
 
 use crate::ids::{AP, PN};
+use crate::netns::Netns;
 use crate::wait::{seconds, timed};
 use crate::{Container, Host};
 
@@ -16,6 +17,7 @@ pub struct FirstCaller {
     container: Container,
     address: Ipv4Addr,
     key: String,
+    binding: Netns,
 }
 
 impl FirstCaller {
@@ -32,7 +34,25 @@ impl FirstCaller {
             container,
             address: attached.address,
             key,
+            binding: host.inner(&format!("bind-{}", attached.member)),
         }
+    }
+
+    /// Its container.
+    pub fn container(&self) -> &Container {
+        &self.container
+    }
+
+    /// The namespace of its WireGuard socket.
+    pub fn binding(&self) -> &Netns {
+        &self.binding
+    }
+
+    /// Where it sends the encrypted packets for another member.
+    pub fn endpoint_of(&self, other: &FirstCaller) -> SocketAddr {
+        let endpoints = self.container.netns().run("wg show wg0 endpoints");
+        let endpoint = endpoints.lines().find_map(|line| line.strip_prefix(&other.key)?.trim().parse().ok());
+        endpoint.expect("the other member is a peer")
     }
 
     /// Connects in both directions, and returns the longer time. None if the two have had a handshake already.

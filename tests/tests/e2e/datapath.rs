@@ -8,4 +8,5 @@ mod keys;
 mod lifecycle;
 mod neighbours;
 mod networks;
+mod tiebreak;
 mod underlay;
