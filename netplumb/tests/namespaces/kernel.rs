@@ -8,7 +8,9 @@ use std::sync::Arc;
 use crate::lab::{Host, Identity, NETWORK, PORT, Space, VNI, desired, network, owned_objects, run_at};
 use netplumb::op::{BindingChange, ContainerChange, FabricChange, Op};
 use netplumb::plan::{Prune, diff};
+use netplumb::reconciler::Outcome;
 use netplumb::state::{Desired, NetnsRef, Network, OwnedObjects, SmallSet, Vtep};
+use netplumb::tables::Balancer;
 use netplumb::{Error, Kernel, MemoryKernel, NetlinkKernel, NetnsSource, Reconciler};
 
 const LOCAL: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -444,6 +446,41 @@ contract!(
     drift_is_reported_and_repaired,
     missing_objects_are_errors,
 );
+
+fn with_stable_address(mut network: Network, address: Ipv4Addr) -> Desired {
+    let balancer =
+        Balancer { destinations: BTreeMap::from([(address, Vec::new())]), may_be_incomplete: false };
+    network.tables.balancer = Some(Arc::new(balancer));
+    desired(network)
+}
+
+/// So many balancers change in parallel.
+#[tokio::test]
+async fn a_balancer_that_fails_is_named_and_holds_up_no_other() {
+    let mut twin = Real::new();
+    let identities = Vec::from_iter((10..16).map(|last| Identity::new(&format!("m{last}"), last, LOCAL)));
+    let mut containers = BTreeMap::new();
+    for identity in &identities {
+        containers.insert(identity.id.clone(), twin.start_container());
+    }
+
+    let plain = network(LOCAL, &identities, &containers);
+    let first = with_stable_address(plain.clone(), Ipv4Addr::new(244, 0, 0, 1));
+    let journal = owned_objects(&first);
+    let mut reconciler = Reconciler::new(twin.kernel());
+    assert!(reconciler.reconcile(&first, &journal, Prune::All).await.is_clean());
+
+    twin.stop_container(&containers.remove("m11").unwrap());
+    let second = with_stable_address(plain, Ipv4Addr::new(244, 0, 0, 2));
+    let report = reconciler.reconcile(&second, &journal, Prune::All).await;
+
+    let failed = report.results.iter().filter(|step| !matches!(step.outcome, Outcome::Done));
+    assert_eq!(Vec::from_iter(failed.map(|step| step.op.member())), [Some("m11")]);
+    for netns in containers.values() {
+        let rules = run_at(&netns.path, "nft list ruleset");
+        assert!(rules.contains("244.0.0.2") && !rules.contains("244.0.0.1"), "{rules}");
+    }
+}
 
 /// A container with CAP_NET_ADMIN can add any number of routes. They must not slow down the agent, which reads the
 /// member's kernel state regularly.
