@@ -31,14 +31,15 @@ test: ## unit tests, simulation, and an end-to-end test of each feature
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=1..20'; code=$$?; $(LIST_SKIPS); exit $$code
 
-test-all: ## every test, including those that CI leaves out; needs root [RESUME=1]
+test-all: ## every test, including those that CI leaves out; needs root and micromamba [RESUME=1]
 	@.ci/deps test
-	@$(if $(filter-out 0,$(RESUME)),,rm -f target/left-out target/passed-*)
+	@rm -f target/left-out $(if $(filter-out 0,$(RESUME)),,target/passed-*)
 	@.ci/steps --record target/passed-$(SOURCE_HASH) \
-	  '.ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
+	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0} \
-	  'make e2e-'{podman-network,newest-docker,orchestrators,stack,server} 'make e2e-kernel SUITES='{suites,links,tables} \
-	  'make e2e-kernel KERNEL=oldest SUITES=clock' \
+	  'make e2e-'{podman-network,newest-docker,stack,server} 'make e2e-orchestrators PART='{1..6}/6 \
+	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
+	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; $(LIST_SKIPS); exit $$code
 
 check: ## formatting, lints, licences
