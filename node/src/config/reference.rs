@@ -31,7 +31,7 @@ A key can also be set by an environment variable (`WARREN_GOSSIP_LISTEN` for `go
 gossip.listen=…`). Flags override environment variables, and these override the file. Unknown keys are errors.
 
 `warren agent --check` checks the configuration and reports what is wrong. Changes take effect when the agent restarts,
-which pauses only the traffic over links; `warren up` does that.
+which pauses only the traffic over links; `warren up` does that. Another `wireguard.backend` pauses all of it.
 
 This file and PEM files may be UTF-8, UTF-16 or Latin-1, with any line endings, and at most 1 MiB. A list of addresses may
 also be one string with commas.
