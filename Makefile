@@ -33,7 +33,7 @@ test: ## unit tests, simulation, and an end-to-end test of each feature
 
 test-all: ## every test, including those that CI leaves out; needs root and micromamba [RESUME=1]
 	@.ci/deps test
-	@rm -f target/left-out $(if $(filter-out 0,$(RESUME)),,target/passed-*)
+	@$(if $(filter-out 0,$(RESUME)),,rm -f target/left-out target/passed-*)
 	@.ci/steps --record target/passed-$(SOURCE_HASH) \
 	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0} \
