@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::id::NetworkId;
+use gossip::id::{HostId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
 use gossip::trust::key::VerifyingKey;
 use gossip::view::{Host, HostRecords};
@@ -33,14 +33,32 @@ struct Succession {
 /// A network whose keeper is gone.
 struct OrphanedNetwork {
     record: NetworkRecord,
+    former_keeper: HostId,
     since: Instant,
+}
+
+impl OrphanedNetwork {
+    /// When these hosts have had their turns. A new machine with the keeper's name has never seen the network, and gets none.
+    fn turn_after(&self, earlier: &[HostId]) -> Instant {
+        let turns = earlier.iter().filter(|host| **host != self.former_keeper).count();
+        self.since + TURN * turns as u32
+    }
 }
 
 pub(super) async fn keep_networks(handle: Handle) -> Result<(), Error> {
     let mut succession = Succession::default();
     let mut tick = interval(TICK);
+    let mut states = handle.state.clone();
+    let mut hosts = 0;
     loop {
-        tick.tick().await;
+        // Until a network has its heir, an attach would create it again without its settings.
+        tokio::select! {
+            biased;
+            _ = tick.tick() => {}
+            _ = states.wait_for(|state| state.gossiped.remaining_hosts().count() < hosts) => {}
+        }
+
+        hosts = states.borrow().gossiped.remaining_hosts().count();
         succession = handle.change(move |local| succession.updated(local)).await?;
     }
 }
@@ -77,7 +95,8 @@ impl Succession {
                 host.records.networks.keys().filter(|network| !host.is_limited() && records.keeps(**network))
             {
                 if let Some(record) = Networks::settings(last_view, *network) {
-                    self.orphans.insert(*network, OrphanedNetwork { record, since: now });
+                    let former_keeper = change.host.clone();
+                    self.orphans.insert(*network, OrphanedNetwork { record, former_keeper, since: now });
                 }
             }
         }
@@ -93,9 +112,9 @@ impl Succession {
             return;
         }
 
-        let wait = TURN * rank(local);
+        let earlier = earlier_heirs(local);
         let now = local.now;
-        for (network, orphan) in self.orphans.extract_if(.., |_, orphan| now >= orphan.since + wait) {
+        for (network, orphan) in self.orphans.extract_if(.., |_, orphan| now >= orphan.turn_after(&earlier)) {
             inherit(local, network, orphan.record);
         }
     }
@@ -110,15 +129,15 @@ pub(super) fn has_live_keeper(view: &View, network: NetworkId) -> bool {
     view.hosts_up().any(|(_, host)| !host.is_limited() && host.records.keeps(network))
 }
 
-/// How many hosts inherit before this one. They go by name, and ephemeral ones last.
-fn rank(local: &HostState) -> u32 {
+/// The hosts that inherit before this one. They go by name, and ephemeral ones last.
+fn earlier_heirs(local: &HostState) -> Vec<HostId> {
     let able = local
         .live_hosts()
         .filter(|(_, host)| host.liveness == Liveness::Alive && host.records.host.removals.is_some());
     let before = able.filter(|(id, host)| {
         (host.records.host.ephemeral, *id) < (local.settings.is_ephemeral, &local.here.host)
     });
-    before.count() as u32
+    before.map(|(id, _)| id.clone()).collect()
 }
 
 /// Starts keeping a network, if this host has room for it.
@@ -168,6 +187,51 @@ fn apply_removals(local: &mut HostState) {
         } else if kept.is_some() {
             tracing::info!(%network, "another host has removed a network that this one kept");
             local.journal_mut().stop_keeping(network);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::testing::MemoryNetwork;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::daemon::fixtures::{agent, kernel};
+    use crate::host::projection::fixtures::{entry, pn};
+    use crate::networks::NetworkChange;
+    use crate::store::MemoryStore;
+
+    #[test]
+    fn an_heir_does_not_wait_for_the_replacement_of_the_keeper() {
+        let earlier: [HostId; 2] = ["host-a", "host-b"].map(|name| name.parse().unwrap());
+        let record = entry(1, MemberState::Ready).claim;
+        let orphan = OrphanedNetwork { record, former_keeper: earlier[0].clone(), since: Instant::now() };
+
+        assert_eq!(orphan.turn_after(&earlier[..1]), orphan.since);
+        assert_eq!(orphan.turn_after(&earlier), orphan.since + TURN);
+    }
+
+    /// In a gap, an attach would create the network again, without its settings.
+    #[tokio::test(start_paused = true)]
+    async fn an_heir_does_not_wait_for_the_next_tick() {
+        for phase in 0..4 {
+            let wires = MemoryNetwork::new();
+            let creator = agent(&wires, 1, &kernel(1), MemoryStore::default(), gossip::unix_ns).await;
+            let heir = agent(&wires, 2, &kernel(2), MemoryStore::default(), gossip::unix_ns).await;
+            let closed = NetworkChange { forward: Some(false), ..NetworkChange::default() };
+            creator.networks.create(pn().into(), None, false, closed).await.unwrap();
+            sleep(TICK * 10).await;
+
+            let lost = creator.handle.host.clone();
+            drop(creator);
+            sleep(TICK * 30 + TICK * phase / 4).await;
+            heir.region.remove_host(lost, true).await.unwrap();
+            sleep(TICK / 5).await;
+
+            let journal = heir.handle.snapshot().journal;
+            let forwards = journal.created_networks().get(&pn()).map(NetworkRecord::forwards);
+            assert_eq!(forwards, Some(false), "phase {phase}");
         }
     }
 }
