@@ -22,9 +22,11 @@ pub fn deploy_beside(release: Release) {
     if release == Release::V0_3_0 {
         // This release does not know `warren.balance=always`.
         stable(&proxy, "api");
-        let plain = proxy.addresses("web.api.shop.internal");
         eventually(seconds(10), "the old host answers with the plain address", || {
-            want(old_proxy.addresses("api") == plain, ())
+            // A container that is still joining has a stable address, but is in no plain answer.
+            let plain = proxy.addresses("web.api.shop.internal");
+            let answer = old_proxy.addresses("api");
+            want(plain.len() == 1 && answer == plain, [plain, answer])
         });
         wait_for_finding(new, ("stable-addresses-missing", "containers on old"), seconds(10));
     } else {
