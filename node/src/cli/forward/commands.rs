@@ -1,12 +1,15 @@
 //! What `warren forward` and `warren expose` have in common: starting, listing and removing.
 
+use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::json;
 
 use super::checks::check_form;
 use super::process::{ForwardProcess, StartReason};
+use super::ssh_session::is_broken_pipe;
 use crate::api::NetworkDetail;
 use crate::cli::output::{Output, note};
 use crate::client::Client;
@@ -171,13 +174,34 @@ pub fn serve(client: &Client, args: &ServeForwardArgs, out: &Output) -> Result<E
     let forward = serde_json::from_str(&args.forward).map_err(|error| Error::invalid(error.to_string()))?;
     let reason = if args.new { StartReason::NewlyStored } else { StartReason::Restored };
 
-    match check_form(&forward).and_then(|()| ForwardProcess::start(client, forward, reason)) {
+    match start_for_agent(client, forward, reason) {
         Ok(process) => process.serve(|_, started| out.line(&json!({ "Ok": started }).to_string())),
         Err(error) => {
             out.line(&json!({ "Err": error }).to_string());
             Ok(ExitCode::FAILURE)
         }
     }
+}
+
+/// Until it is attached, the process dies with its agent. It does not watch its status file yet, so it would hold its ports
+/// and wait for another agent, even after `warren down`.
+fn start_for_agent(client: &Client, forward: Forward, reason: StartReason) -> Result<ForwardProcess, Error> {
+    check_form(&forward)?;
+
+    set_signal_at_agent_exit(Some(Signal::KILL))?;
+    // No signal comes from an agent that has exited already.
+    if is_broken_pipe(std::io::stdout().as_fd()) {
+        return Err(Error::stopping());
+    }
+
+    let process = ForwardProcess::start(client, forward, reason)?;
+    set_signal_at_agent_exit(None)?;
+    Ok(process)
+}
+
+fn set_signal_at_agent_exit(signal: Option<Signal>) -> Result<(), Error> {
+    set_parent_process_death_signal(signal)
+        .map_err(|error| Error::failed(format!("cannot watch the agent's process: {error}")))
 }
 
 fn announce(forward: &Forward, started: &StartedForward, out: &Output) {

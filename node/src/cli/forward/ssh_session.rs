@@ -49,7 +49,7 @@ fn is_ssh_server(pid: u32) -> bool {
     status_field(pid, "Name").is_some_and(|name| SSH_SERVERS.contains(&name.as_str()))
 }
 
-fn is_broken_pipe(output: BorrowedFd<'_>) -> bool {
+pub(super) fn is_broken_pipe(output: BorrowedFd<'_>) -> bool {
     let is_pipe = fstat(output)
         .is_ok_and(|file| matches!(FileType::from_raw_mode(file.st_mode), FileType::Fifo | FileType::Socket));
     // Errors and hang-ups are reported without being asked for.

@@ -1,4 +1,4 @@
-//! Starts the process of a stored forward. It outlives the agent, and so do its connections.
+//! Starts the process of a stored forward. Once it is attached, it outlives the agent, and so do its connections.
 
 use std::path::Path;
 use std::process::Stdio;

@@ -1,5 +1,6 @@
 //! `-d`.
 
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
@@ -74,6 +75,38 @@ fn stored_forwards_outlast_agents_and_crashes_until_they_are_removed() {
     b.shell(&format!("warren reset --config {}", b.write_config().display())).ok();
     eventually(seconds(5), "the process has gone", || want(b.forward_pids().is_empty(), ()));
     assert!(!b.dir().join("state/forwards.json").exists());
+}
+
+/// `warren down` stops the agent, which may just then be starting a forward again.
+#[test]
+fn a_forward_that_is_still_starting_ends_with_its_agent() {
+    let lab = Lab::new("stored-starting");
+    let [a] = &region(&lab, ["a"], "");
+    let _server = a.netns().enter(|| TcpListener::bind("127.0.0.1:5432")).unwrap();
+    a.shell(EXPOSE).ok();
+
+    for is_crash in [false, true] {
+        // The next process waits for this lock during its start.
+        let status_file = File::create(a.dir().join("run/forwards/.expose-db.shop")).unwrap();
+        status_file.lock().unwrap();
+        let old_pids = a.forward_pids();
+        kill_forwards(a);
+        eventually(seconds(10), "another process starts", || {
+            let pids = a.forward_pids();
+            want(pids.iter().any(|pid| !old_pids.contains(pid)), pids)
+        });
+
+        if is_crash {
+            a.kill_agent();
+        } else {
+            a.stop_agent();
+        }
+        eventually(seconds(5), "the process has gone", || want(a.forward_pids().is_empty(), is_crash));
+
+        drop(status_file);
+        a.restart_agent();
+        prints(a, "expose ls", "running");
+    }
 }
 
 #[test]
