@@ -11,10 +11,10 @@ const PAGE = `http://127.0.0.1:9479/?network=${process.argv[2]}`;
 const HOME = path.resolve('orca');
 const LOG = path.join(HOME, 'debug.log');
 
-// Everything that Orca has said. It logs its speech even without a speech synthesizer.
+// Everything that Orca has said. It logs its speech even without a speech synthesizer. An announcement can span lines.
 function speech() {
   const log = fs.existsSync(LOG) ? fs.readFileSync(LOG, 'utf8') : '';
-  return [...log.matchAll(/SPEECH OUTPUT: '(.*?)' ?(voice=\w+)? ?(\{|None|$)/gm)].map(([, text]) => text).join('\n');
+  return [...log.matchAll(/SPEECH OUTPUT: '(.*?)' ?(voice=\w+)? ?(\{|None|$)/gms)].map(([, text]) => text).join('\n');
 }
 
 // Waits until Orca says `text`. Presses `key` again after each announcement that does not contain it.
