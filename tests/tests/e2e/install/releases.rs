@@ -34,6 +34,7 @@ const FIRST: Version = [0, 1, 0];
 const FIRST_WITH_RULES: Version = [0, 3, 0];
 const FIRST_WITH_PLACEMENTS: Version = [0, 4, 0];
 const FIRST_WITH_LIMITS: Version = [0, 5, 0];
+const FIRST_WITH_FORWARDS: Version = [0, 7, 0];
 
 fn parse_version(text: &str) -> Version {
     let numbers: Vec<u32> = text.split('.').map(|number| number.parse().unwrap()).collect();
@@ -132,7 +133,17 @@ fn assert_placements(stored: &StoredState) {
     assert!(entry.discovery.unhealthy, "no orchestrator has reported the pod as ready");
 
     let published = stored.published.as_ref().unwrap().records();
-    assert_eq!(published.filter(|record| matches!(record, Record::Member(..))).count(), 5);
+    assert_eq!(published.filter(|record| matches!(record, Record::Member(..))).count(), stored.entries.len());
+}
+
+/// Checks what [`Scene::add_forwards`] has left in a state directory.
+fn assert_forwards(state: &Path, stored: &StoredState) {
+    assert_whole(&state.join("forwards.json"), serde_json::json!(*stored.host.forwards));
+
+    let ports = stored.host.forwards.values().flat_map(|forward| &forward.ports);
+    let listeners: Vec<String> = ports.map(|port| port.listen_text()).collect();
+    assert_eq!(listeners, ["db:5432", "db:53/udp", "127.0.0.1:8080"]);
+    assert_eq!(stored.networks.values().filter(|network| network.is_internal()).count(), 1);
 }
 
 /// Checks what [`Scene::add_limited_host`] has left in a state directory.
@@ -175,8 +186,11 @@ fn the_state_of_every_release_opens_whole() {
 
         let has_placements = release.version >= FIRST_WITH_PLACEMENTS;
         let has_limits = release.version >= FIRST_WITH_LIMITS;
-        assert_eq!(stored.entries.len(), if has_placements { 5 } else { 3 });
-        assert_eq!(stored.networks.len(), 2);
+        let has_forwards = release.version >= FIRST_WITH_FORWARDS;
+        let containers = if has_placements { 5 } else { 3 };
+        let forwards = if has_forwards { 2 } else { 0 };
+        assert_eq!(stored.entries.len(), containers + forwards);
+        assert_eq!(stored.networks.len(), if has_forwards { 3 } else { 2 });
         assert_eq!(stored.known.len(), if has_limits { 2 } else { 1 });
         for entry in &stored.entries {
             assert_whole(&state.join(format!("members/{}.json", entry.member)), serde_json::json!(entry));
@@ -235,6 +249,9 @@ fn the_state_of_every_release_opens_whole() {
         }
         if has_limits {
             assert_limits(&stored, &region);
+        }
+        if has_forwards {
+            assert_forwards(&state, &stored);
         }
         issue().ok();
         assert_eq!(["a", "b", "c"].map(|host| load(host).unwrap()), ["a", "b", "c"]);
@@ -368,6 +385,9 @@ fn record() {
     }
     let _limited =
         if version >= FIRST_WITH_LIMITS { Some(scene.add_limited_host(&previous_binary())) } else { None };
+    if version >= FIRST_WITH_FORWARDS {
+        scene.add_forwards();
+    }
 
     scene.hosts[0].stop_agent();
     let _ = fs::remove_dir_all(&dir);

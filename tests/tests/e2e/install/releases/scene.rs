@@ -163,6 +163,15 @@ impl Scene {
         LimitedHost { _container: container, _host: pi }
     }
 
+    /// Gives host a an internal network, with a stored forward in each direction. Needs 0.7.0 or later.
+    pub fn add_forwards(&self) {
+        let a = &self.hosts[0];
+        a.shell("warren network create back --internal").ok();
+        a.shell("warren expose -d --network back db 127.0.0.1:5432 127.0.0.1:53/udp").ok();
+        a.shell("warren forward -d --network back 8080=db:5432").ok();
+        super::wait_for_saved_members(&self.hosts[1], 8);
+    }
+
     fn has_saved(&self, file: &str) -> Result<(), String> {
         want(self.hosts[0].dir().join("state").join(file).exists(), file)
     }
