@@ -18,6 +18,7 @@ use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, Link
 
 use super::socket::Rtnl;
 use crate::error::Error;
+use crate::linux::netns;
 use crate::model::observed::{BridgePort, PortFlags};
 use crate::model::state::{Mac, SmallSet, Vtep};
 
@@ -210,6 +211,29 @@ impl Rtnl {
         self.request(RouteNetlinkMessage::NewLink(link.build()), NLM_F_CREATE | NLM_F_EXCL)
     }
 
+    /// Creates the link `name` in the namespace `target`. Its UDP socket stays in this socket's namespace.
+    pub(crate) fn create_link_in<T>(
+        &mut self,
+        target: BorrowedFd<'_>,
+        name: &str,
+        link: LinkMessageBuilder<T>,
+    ) -> io::Result<()> {
+        let link = link.setns_by_fd(target.as_raw_fd());
+        if self.link(name)?.is_none() {
+            return self.create_link(link);
+        }
+
+        // Kernels such as 6.1 and 6.12 refuse a name that is taken here, unless the request has an index. Unlike a
+        // temporary name, that leaves nothing half done after a crash.
+        let last_there = netns::enter(target, || Rtnl::open()?.last_index())??;
+        let free_index = self.last_index()?.max(last_there) + 1;
+        self.create_link(link.index(free_index))
+    }
+
+    fn last_index(&mut self) -> io::Result<u32> {
+        Ok(self.links()?.values().map(|link| link.index).max().unwrap_or_default())
+    }
+
     /// Changes settings that are specific to the link's kind.
     fn change_link<T>(&mut self, link: LinkMessageBuilder<T>) -> io::Result<()> {
         self.request(RouteNetlinkMessage::NewLink(link.build()), 0)
@@ -260,7 +284,7 @@ impl Rtnl {
         mtu: u32,
     ) -> io::Result<()> {
         let vxlan = at(LinkVxlan::new(VXLAN, vni), local.address).port(local.port).learning(false);
-        self.create_link(vxlan.mtu(mtu).setns_by_fd(target.as_raw_fd()))
+        self.create_link_in(target, VXLAN, vxlan.mtu(mtu))
     }
 
     /// Creates a veth: `name` here, and `eth0` with `mac` in `target`.

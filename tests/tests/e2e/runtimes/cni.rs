@@ -86,6 +86,34 @@ fn restarted_under_its_id(host: &Host) {
     }
 }
 
+/// warren's own namespaces have devices with these names, and so may the host.
+#[test]
+fn names_of_interfaces_in_other_namespaces_do_not_clash() {
+    let lab = Lab::new("ifnames");
+    let hosts = lab.region_without_links(&["a", "b"]);
+    let host = &hosts[0];
+    host.netns().run("ip link add vxlan0 type vxlan id 7 dstport 8472");
+    let (_server, attached) = hosts[1].web();
+
+    let config = config(host, "1.1.0");
+    for ifname in ["eth0", "vxlan0", "br0"] {
+        let container = host.bare_container(ifname);
+        let path = container.netns().path().display().to_string();
+        let environment = [("CNI_CONTAINERID", ifname), ("CNI_NETNS", &path), ("CNI_IFNAME", ifname)];
+        let (is_added, reply) = call("ADD", &config, &environment);
+        assert!(is_added, "{ifname}: {reply}");
+
+        // The next agent finds the member in the journal, and no interface.
+        host.kill_agent();
+        container.netns().run(&format!("ip link delete {ifname}"));
+        host.restart_agent();
+        eventually(seconds(20), "the other host answers", || {
+            want(container.ping(attached.address, 100), ifname)
+        });
+        assert!(call("DEL", &config, &environment).0, "{ifname}");
+    }
+}
+
 /// The runtime kills an ADD that takes too long, then calls DEL.
 #[test]
 fn a_killed_add_does_not_complete_after_its_del() {

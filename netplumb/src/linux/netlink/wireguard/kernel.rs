@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::time::SystemTime;
 
 use netlink_packet_route::link::InfoKind;
@@ -61,8 +61,8 @@ pub(super) fn create(
     if !present {
         let wireguard =
             LinkWireguard::new(&interface.ifname).mtu(config.mtu).link_group(interface_group(member));
-        let wireguard = wireguard.setns_by_fd(container.as_raw_fd());
-        let created = netns::enter(binding, || Rtnl::open()?.create_link(wireguard));
+        let created =
+            netns::enter(binding, || Rtnl::open()?.create_link_in(container, &interface.ifname, wireguard));
         created.and_then(|created| created).map_err(|error| match error.raw_os_error() {
             Some(libc::EOPNOTSUPP) => Error::NoWireguard,
             Some(libc::EEXIST) => Error::NameTaken { ifname: interface.ifname.clone() },
