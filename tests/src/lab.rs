@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::host::Host;
 use crate::netns::Netns;
-use crate::process;
+use crate::process::{self, Place};
 use crate::site::{Family, Site};
 use crate::wait::{eventually, seconds};
 
@@ -143,10 +143,9 @@ fn left_on_host(dir: &Path) -> Vec<String> {
         .filter(|path| !released(path))
         .map(|path| format!("member {}", path.display()));
     let netns = Netns::at(dir.join("netns"));
-    let ours = |name: &&str| {
-        !matches!(*name, "lo" | "eth0" | "docker0" | "docker_gwbridge") && !name.starts_with("to-")
-    };
-    let links = if netns.exists() { link_names(&netns) } else { Vec::new() };
+    let ours =
+        |name: &&str| !matches!(*name, "eth0" | "docker0" | "docker_gwbridge") && !name.starts_with("to-");
+    let links = if netns.exists() { added_links(&netns) } else { Vec::new() };
     let links = links.iter().map(String::as_str).filter(ours).map(|name| format!("link {name} on the host"));
     namespaces.chain(members).chain(links).collect()
 }
@@ -170,7 +169,20 @@ pub fn left_in_container(netns: &Netns) -> impl Iterator<Item = String> + use<> 
 
 /// The names of the links in a namespace.
 pub fn link_names(netns: &Netns) -> Vec<String> {
-    let links = netns.run("ip -o link show");
+    names_in(&netns.run("ip -o link show"))
+}
+
+/// The links of a namespace that a new one does not have. The kernel adds `lo`, and with some modules `sit0` or `tunl0`.
+pub fn added_links(netns: &Netns) -> Vec<String> {
+    let mut names = link_names(netns);
+    let output = process::command("ip", Place::New).args(["-o", "link", "show"]).output().expect("ip runs");
+    let initial = names_in(&String::from_utf8_lossy(&output.stdout));
+
+    names.retain(|name| !initial.contains(name));
+    names
+}
+
+fn names_in(links: &str) -> Vec<String> {
     let name = |line: &str| line.split(": ").nth(1)?.split('@').next().map(str::to_owned);
     links.lines().filter_map(name).collect()
 }

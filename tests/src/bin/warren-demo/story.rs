@@ -366,7 +366,7 @@ fn down(region: &Region) -> ((), String) {
         host.run("warren down --yes").ok();
         let left = host.run("for path in /var/lib/warren /etc/warren/* /run/warren/netns/*; do [ ! -e $path ] || echo $path; done");
         assert_eq!(left.ok().stdout, "", "left on {}", host.name);
-        assert_eq!(lab::link_names(&host.netns()), ["lo", "eth0"], "links on {}", host.name);
+        assert_eq!(lab::added_links(&host.netns()), ["eth0"], "links on {}", host.name);
     }
     for member in &region.members {
         assert_eq!(lab::left_in_container(&member.job.netns()).collect::<Vec<_>>(), [""; 0]);
