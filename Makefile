@@ -6,7 +6,6 @@ ONLY  ?= attach
 # The whole workspace, with the same features for every command, so that nothing is built twice.
 BUILD := $(CARGO) build --workspace
 TESTS := CARGO="$(CARGO)" .ci/tests
-LIST_SKIPS := if [ -s target/left-out ]; then echo; echo "Skipped because of missing prerequisites:"; sort -u target/left-out | sed 's/^/  /'; fi
 RELEASE ?= $(lastword $(file <tests/releases/list))
 RELEASE_ID = $(subst .,_,$(RELEASE))
 COMMIT_SEED = $(shell echo $$((0x$$(git rev-parse HEAD | cut -c1-7))))
@@ -29,7 +28,7 @@ demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leav
 test: ## unit tests, simulation, and an end-to-end test of each feature
 	@.ci/deps test
 	@rm -f target/left-out
-	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=1..20'; code=$$?; $(LIST_SKIPS); exit $$code
+	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=1..20'; code=$$?; .ci/skips; exit $$code
 
 test-all: ## every test, including those that CI leaves out; needs root and micromamba [RESUME=1]
 	@.ci/deps test
@@ -40,7 +39,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	  'make e2e-'{podman-network,newest-docker,stack,server} 'make e2e-orchestrators PART='{1..6}/6 \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
-	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; $(LIST_SKIPS); exit $$code
+	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; .ci/skips; exit $$code
 
 check: ## formatting, lints, licences
 	@.ci/deps check

@@ -330,6 +330,7 @@ fn the_dns_listener_answers_on_port_53_without_taking_it_from_the_app() {
 
 #[test]
 fn in_a_user_namespace_the_dns_listener_answers_through_nat_whose_rules_are_repaired() {
+    support::rights::NAMESPACES.require();
     let netns = in_user_namespace();
     assert!(netns.run(nft::is_supported));
     netns.run(|| {

@@ -21,10 +21,17 @@ use crate::cli::Outcome;
 use crate::host::Host;
 use crate::netns::Netns;
 use crate::process;
+use crate::rights::Right;
 use crate::wait::{eventually, patience, seconds, want};
 
 /// The default test image, which contains only BusyBox.
 pub const IMAGE: &str = "busybox:lab";
+
+/// What container runtimes and systemd need.
+pub const CGROUPS: Right = Right {
+    what: "create control groups (root, with a writable /sys/fs/cgroup; in a container, --privileged)",
+    trial: "[ -w /sys/fs/cgroup/cgroup.procs ] || [ -w /sys/fs/cgroup/pids/cgroup.procs ]",
+};
 
 /// The major version of the dockerd in `PATH`, such as 20 or 28.
 #[track_caller]
@@ -64,6 +71,7 @@ impl Docker {
     #[track_caller]
     pub fn start_with(host: &Host, options: &[&str]) -> Docker {
         static COUNT: AtomicU32 = AtomicU32::new(0);
+        CGROUPS.require();
         process::need(&["dockerd", "busybox", "iptables"]);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let driver = format!("warren-{}-{number}", std::process::id());

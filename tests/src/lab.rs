@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::host::Host;
 use crate::netns::Netns;
 use crate::process::{self, Place};
+use crate::rights::NAMESPACES;
 use crate::site::{Family, Site};
 use crate::wait::{eventually, seconds};
 
@@ -32,11 +33,8 @@ impl Lab {
 
     fn on(name: &str, family: Family) -> Lab {
         static COUNT: AtomicU32 = AtomicU32::new(0);
+        NAMESPACES.require();
         process::need(&["ip", "bridge"]);
-        assert!(
-            rustix::process::geteuid().is_root(),
-            "the lab needs root, or `unshare -Urnmpf --mount-proc` with a tmpfs on /run"
-        );
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         // Podman and Unix sockets limit the length of paths, so the length must not depend on the process id.
         let dir = PathBuf::from(format!("/run/warren-lab-{name:.7}-{:07}-{number:03}", std::process::id()));

@@ -37,6 +37,7 @@ pub mod podman;
 pub mod process;
 pub mod pulse;
 pub mod rack;
+pub mod rights;
 pub mod sabotage;
 pub mod seeds;
 pub mod servers;

@@ -78,6 +78,8 @@ impl Machine {
         prepare: impl FnOnce(&Path),
         binds: &[(&Path, &str)],
     ) -> Machine {
+        crate::rights::NAMESPACES.require();
+        crate::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter", "ip", "curl"]);
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);

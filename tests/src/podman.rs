@@ -37,6 +37,7 @@ impl Podman {
     /// Sets up Podman with warren's OCI hook and the test image.
     #[track_caller]
     pub fn new(host: &Host) -> Podman {
+        crate::docker::CGROUPS.require();
         process::need(&["podman", "runc", "conmon"]);
         let (dir, devices) = (host.dir().join("podman"), host.dir().join("cdi"));
         let podman = Podman { netns: host.netns().clone(), dir, agent: host.socket(), devices };

@@ -71,6 +71,7 @@ impl Server {
     /// Boots a new server, whose Docker has the image `web`.
     #[track_caller]
     pub fn rent(lab: &Lab, number: u8, firewall: Option<Firewall>) -> Server {
+        crate::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter"]);
         let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
         mount_disk(&dir);

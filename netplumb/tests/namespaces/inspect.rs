@@ -72,6 +72,7 @@ async fn other_kinds_of_namespaces_are_rejected() {
 #[test]
 fn a_batch_uses_one_thread_and_returns_from_each_namespace() {
     use netplumb::netns::{batch, cookie, enter_new};
+    crate::rights::NAMESPACES.require();
     let here = || (std::thread::current().id(), cookie().unwrap());
     let caller = here();
     let [before, inside, after] = batch(|| [here(), enter_new(here).unwrap(), here()]).unwrap();

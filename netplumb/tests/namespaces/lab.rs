@@ -22,12 +22,13 @@ pub struct Space {
 
 impl Space {
     pub fn new() -> Space {
+        crate::rights::NAMESPACES.require();
         let mount = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let made = netns::enter_new(|| {
             rustix::mount::mount_bind("/proc/thread-self/ns/net", &*mount).unwrap();
             netns::current().unwrap()
         });
-        let netns = made.expect("the datapath tests need root: run them with sudo");
+        let netns = made.unwrap();
         let space = Space { netns, mount };
         space.run("ip link set lo up");
         space

@@ -8,6 +8,8 @@ mod kernel;
 mod lab;
 #[path = "../support/patience.rs"]
 mod patience;
+#[path = "../../../tests/src/rights.rs"]
+mod rights;
 mod threads;
 mod unmounted;
 mod wireguard;

@@ -1,5 +1,8 @@
 //! Temporary network namespaces. Each belongs to a thread and ends with it.
 
+#[path = "../../../tests/src/rights.rs"]
+pub mod rights;
+
 use std::process::Command;
 use std::sync::mpsc::{self, Sender};
 use std::thread::JoinHandle;
@@ -17,6 +20,7 @@ pub struct Netns {
 
 impl Netns {
     pub fn new() -> Netns {
+        rights::NAMESPACES.require();
         // SAFETY: only the network namespace is unshared, no memory or descriptors.
         Netns::entered_by(|| unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) })
     }
@@ -26,11 +30,11 @@ impl Netns {
         let (jobs, work) = mpsc::channel::<Job>();
         let (born, birth) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            enter().expect("these tests need root to create network namespaces");
+            enter().expect("the thread enters its namespace");
             born.send(rustix::thread::gettid().as_raw_nonzero().get()).unwrap();
             work.into_iter().for_each(|job| job());
         });
-        let tid = birth.recv().expect("these tests need root to create network namespaces");
+        let tid = birth.recv().expect("the thread enters its namespace");
         let netns = Netns { jobs: Some(jobs), thread: Some(thread), tid };
         netns.sh("ip link set lo up");
         netns

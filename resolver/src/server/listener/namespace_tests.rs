@@ -1,5 +1,8 @@
 //! Listeners in network namespaces, queried with dig. Needs root, iproute2 and bind9-dnsutils.
 
+#[path = "../../../../tests/src/rights.rs"]
+mod rights;
+
 use super::*;
 use crate::forwarder::Forwarder;
 use crate::server::limits::Limits;
@@ -22,6 +25,7 @@ struct Namespace(String);
 
 impl Namespace {
     fn new(name: &str) -> Namespace {
+        rights::NAMESPACES.require();
         let namespace = Namespace(format!("warren-dns-{name}-{}", std::process::id()));
         run("ip", &["netns", "add", &namespace.0]);
         run("ip", &["-n", &namespace.0, "link", "set", "lo", "up"]);
@@ -76,7 +80,7 @@ impl Drop for Namespace {
 
 fn run(program: &str, args: &[&str]) -> Output {
     let output = Command::new(program).args(args).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {output:?} (these tests need root)");
+    assert!(output.status.success(), "{program} {args:?}: {output:?}");
     output
 }
 

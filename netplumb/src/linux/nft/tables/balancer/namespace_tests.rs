@@ -1,5 +1,8 @@
 //! The balancer on a kernel without timeout policies. Needs root, `ip` and `nft`.
 
+#[path = "../../../../../../tests/src/rights.rs"]
+mod rights;
+
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
@@ -17,6 +20,7 @@ fn run(line: &str) -> String {
 
 #[test]
 fn without_timeout_policies_a_connection_still_leaves_a_silent_destination() {
+    rights::NAMESPACES.require();
     let test = || {
         run("ip link set lo up; ip link add wg0 type veth peer name far; ip link set far up
              ip addr add 10.9.0.1/24 dev wg0; ip link set wg0 up; ip route add 244.0.0.0/6 dev wg0

@@ -1,0 +1,34 @@
+//! What tests need from the kernel. Each right is tried, because root in a container lacks them too.
+//!
+//! `.ci/schedule` recognises the message of a missing right, and lists the test as skipped. The tests of the other crates
+//! include this file.
+
+use std::process::Command;
+
+/// Something that a machine may forbid.
+pub struct Right {
+    /// Completes "the right to".
+    pub what: &'static str,
+    /// A shell command that succeeds with the right, and changes nothing.
+    pub trial: &'static str,
+}
+
+/// What every test with real packets needs.
+pub const NAMESPACES: Right = Right {
+    what: "create network namespaces and devices (root, with CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun)",
+    trial: "unshare --net --mount ip tuntap add trial mode tun",
+};
+
+impl Right {
+    /// Ends the test unless this process has the right.
+    #[track_caller]
+    pub fn require(&self) {
+        let output = Command::new("sh").args(["-c", self.trial]).output().expect("sh runs");
+        assert!(
+            output.status.success(),
+            "this test lacks the right to {}\n{}Run `make test`: it uses sudo if it can, and otherwise skips such tests.",
+            self.what,
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+}
