@@ -85,6 +85,16 @@ impl Lab {
         hosts
     }
 
+    /// Like [`Lab::region`], with this value of `wireguard.backend`.
+    pub fn region_with_backend(&self, names: &[&str], backend: &str) -> Vec<Host> {
+        let hosts: Vec<Host> = names.iter().map(|name| self.host(name)).collect();
+        for host in &hosts {
+            host.set("wireguard.backend", backend);
+        }
+        start(&hosts);
+        hosts
+    }
+
     /// Like [`Lab::region`], but no link takes over if VXLAN fails.
     pub fn region_without_links(&self, names: &[&str]) -> Vec<Host> {
         let hosts: Vec<Host> = names.iter().map(|name| self.host(name)).collect();

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde_json::Value;
 use tests::flow::Flow;
 use tests::ids::{AP, PN};
-use tests::pulse::Pulse;
+use tests::pulse::{Pulse, PulseStats};
 use tests::traffic::Echo;
-use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
+use tests::{Attached, Container, Host, Lab, eventually, patience, seconds, want};
 
 const PORT: u16 = 8080;
 const ROUNDS: usize = 12;
@@ -24,9 +24,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(lab: &str) -> Fixture {
+    fn new(lab: &str, backend: &str) -> Fixture {
         let lab = Lab::new(lab);
-        let hosts = lab.region(&["a", "b"]);
+        let hosts = lab.region_with_backend(&["a", "b"], backend);
         let members: Vec<_> = [(0, "c1"), (0, "c2"), (1, "c3")]
             .map(|(host, name)| {
                 let container = hosts[host].container(name);
@@ -70,11 +70,28 @@ const PAIRS: [(usize, usize); 4] = [(0, 1), (1, 0), (0, 2), (2, 0)];
 
 #[test]
 fn no_packet_is_lost_while_keys_are_replaced() {
-    let fixture = Fixture::new("rotation");
+    for stats in rotate_under_traffic("userspace") {
+        assert_eq!(stats.lost, 0, "{stats:?}");
+    }
+}
+
+/// The kernel drops the packets of a peer whose key is replaced, so the manual promises only this much.
+#[test]
+#[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
+fn connections_survive_while_the_kernels_keys_are_replaced() {
+    for stats in rotate_under_traffic("kernel") {
+        // A lost handshake would cost 5 s.
+        assert!(stats.gap < seconds(4) && stats.lost <= stats.sent / 10, "{stats:?}");
+    }
+}
+
+/// Checks that no connection breaks. Returns what has become of the datagrams between each pair.
+fn rotate_under_traffic(backend: &str) -> Vec<PulseStats> {
+    let fixture = Fixture::new("rotation", backend);
     let traffic = PAIRS.map(|(from, to)| {
         let (netns, to) = (fixture.members[from].0.netns(), fixture.address(to));
-        let pulse = Pulse::every(Duration::from_millis(2), netns, to);
-        (pulse, Flow::start(netns, to, 20_000, Duration::from_millis(5)))
+        let pulse = Pulse::every(patience(Duration::from_millis(2)), netns, to);
+        (pulse, Flow::start(netns, to, 20_000, patience(Duration::from_millis(5))))
     });
     let mut keys = BTreeSet::new();
     for _ in 0..ROUNDS {
@@ -86,22 +103,24 @@ fn no_packet_is_lost_while_keys_are_replaced() {
         assert_eq!(rotated.len(), 3, "{rotated:?}");
         keys.extend(rotated.iter().map(|row| row["public_key"].as_str().unwrap().to_owned()));
     }
+    let mut datagrams = Vec::new();
     for ((pulse, flow), (from, to)) in traffic.into_iter().zip(PAIRS) {
         let (stats, blocks) = (pulse.stop(), flow.rounds());
         let longest = flow.stop().unwrap_or_else(|e| panic!("the connection from {from} to {to} broke: {e}"));
         eprintln!("{from} to {to}: {stats:?}, {blocks} blocks, the slowest took {longest:?}");
         assert!(stats.sent >= 200 && blocks >= 50, "{stats:?}, {blocks} blocks");
-        assert_eq!(stats.lost, 0, "from {from} to {to}: {stats:?}");
+        datagrams.push(stats);
     }
     assert_eq!(keys.len(), 3 * ROUNDS, "every key is new");
     assert_eq!(fixture.hosts[0].metric("warren_key_rotations_total", &[]), (2 * ROUNDS) as f64);
     let events = fixture.hosts[0].warren(&["events", "-o", "json"]).rows();
     assert_eq!(events.iter().filter(|event| event["kind"] == "key-rotated").count(), 2 * ROUNDS);
+    datagrams
 }
 
 #[test]
 fn a_rotation_waits_for_hosts_that_are_down_and_survives_restarts() {
-    let fixture = Fixture::new("rotation-restarts");
+    let fixture = Fixture::new("rotation-restarts", "auto");
     let (a, b) = (&fixture.hosts[0], &fixture.hosts[1]);
     a.warren(&["rotate-keys", "nobody"]).refused(4, &["nobody", "warren ps"]);
 

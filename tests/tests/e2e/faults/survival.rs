@@ -23,8 +23,12 @@ struct Fixture {
 
 impl Fixture {
     fn new(lab: &str) -> Fixture {
+        Fixture::with_backend(lab, "auto")
+    }
+
+    fn with_backend(lab: &str, backend: &str) -> Fixture {
         let lab = Lab::new(lab);
-        let hosts = lab.region(&["a", "b"]);
+        let hosts = lab.region_with_backend(&["a", "b"], backend);
         let webs: Vec<_> = hosts.iter().map(Host::web).collect();
         for (container, _) in &webs {
             eventually(seconds(5), "all members are in DNS", || {
@@ -154,7 +158,7 @@ fn a_killed_engine_is_replaced_at_once() {
 
 #[test]
 fn killing_agent_and_engine_fails_closed_and_recovers() {
-    let fixture = Fixture::new("both-die");
+    let fixture = Fixture::with_backend("both-die", "userspace");
     let (container, other) = (&fixture.webs[0].0, fixture.webs[1].1.address);
     fixture.hosts[0].kill_agent();
     fixture.hosts[0].kill_engine();
@@ -224,7 +228,7 @@ fn a_reset_removes_everything_and_stops_the_engine() {
 
 #[test]
 fn wg_show_works_and_wg_set_is_refused() {
-    let fixture = Fixture::new("wg-shows");
+    let fixture = Fixture::with_backend("wg-shows", "userspace");
     tests::process::need(&["wg"]);
     let (own, other) = (&fixture.webs[0].1, &fixture.webs[1].1);
     let key = |attached: &Attached| attached.json["public_key"].as_str().unwrap().to_owned();
