@@ -148,6 +148,21 @@ impl Server {
         fs::write(&file, text).unwrap_or_else(|error| panic!("{path}: {error}"));
     }
 
+    /// Makes the engine take this long to start, as on a slow machine. With 0, it starts at once again.
+    #[track_caller]
+    pub fn delay_engine(&self, delay_s: u32) {
+        let directory = "/etc/systemd/system/warren-engine.service.d";
+        if delay_s == 0 {
+            _ = fs::remove_dir_all(self.file(directory));
+        } else {
+            self.write(
+                &format!("{directory}/slow.conf"),
+                &format!("[Service]\nExecStartPre=sleep {delay_s}\n"),
+            );
+        }
+        self.run("systemctl daemon-reload").ok();
+    }
+
     /// Copies a binary to [`INSTALLED`], also over one that is running.
     #[track_caller]
     pub fn install(&self, binary: &Path) {

@@ -30,11 +30,11 @@ use crate::model::state::{PrivateKey, PublicKey};
 
 /// How long a call waits for a new engine. Short, because the call may block the agent's event loop.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a new engine may take to reply.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new engine may take to reply, on a slow machine that is booting.
+const START_TIMEOUT: Duration = Duration::from_secs(75);
 /// Interval between connection attempts.
 const CONNECT_RETRY: Duration = Duration::from_millis(2);
-/// How long to wait for a newly started engine to reply before starting another one.
+/// How long to wait for a newly started engine to listen before starting another one. It doubles each time.
 const RELAUNCH: Duration = Duration::from_secs(2);
 /// Shortest and longest delay between attempts to replace the engine.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -391,18 +391,23 @@ impl SharedClient {
     /// Connects to the engine, starting one if needed. None if `stop` was signalled.
     fn connect(&self, stop: &OwnedFd) -> Result<Option<Connection>, EngineError> {
         let start = Instant::now();
-        let mut launched: Option<Instant> = None;
+        let mut next_launch = start;
+        let mut launch_interval = RELAUNCH;
         loop {
-            match Connection::open(&self.socket) {
-                Err(EngineError::Unreachable(error)) if start.elapsed() >= START_TIMEOUT => {
-                    return Err(EngineError::Unreachable(error));
-                }
-                Err(EngineError::Unreachable(_)) => {}
+            let error = match Connection::open(&self.socket) {
+                Err(EngineError::Unreachable(error)) if start.elapsed() < START_TIMEOUT => error,
                 result => return result.map(Some),
-            }
-            if launched.is_none_or(|at| at.elapsed() >= RELAUNCH) {
+            };
+
+            // If the socket accepts connections, systemd is starting an engine, or one is busy.
+            let is_absent =
+                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused);
+            if is_absent && Instant::now() >= next_launch {
                 (self.launch)().map_err(EngineError::Unreachable)?;
-                launched = Some(Instant::now());
+                next_launch = Instant::now() + launch_interval;
+                launch_interval *= 2;
+            } else if timed_out(&error) {
+                tracing::info!("waiting for the engine");
             }
             if wait(stop, None, Some(CONNECT_RETRY)) {
                 return Ok(None);

@@ -57,6 +57,11 @@ impl EngineServer {
     /// [`io::ErrorKind::AddrInUse`] if another engine is already running there. File system errors are also returned.
     pub fn bind(path: &Path) -> io::Result<EngineServer> {
         let lock = lock(path)?;
+        if EngineServer::is_listening(path) {
+            let text =
+                format!("a service manager listens at {}, and starts the engine itself", path.display());
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
+        }
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -66,6 +71,15 @@ impl EngineServer {
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
         rustix::net::listen(&listener, BACKLOG)?;
         EngineServer::at(path, listener, lock)
+    }
+
+    /// Whether an engine, or a service manager in its place, accepts connections at `path`.
+    pub fn is_listening(path: &Path) -> bool {
+        let connected = unix_socket().and_then(|socket| {
+            rustix::io::ioctl_fionbio(&socket, true)?;
+            Ok(rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?)
+        });
+        connected.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
     /// Uses a socket passed by a service manager, which is already listening at `path`.

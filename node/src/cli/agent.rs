@@ -7,6 +7,7 @@ use crate::certificates;
 use crate::daemon::last_start;
 use crate::daemon::log::LogArgs;
 use crate::daemon::process::{check_underlay, start};
+use crate::daemon::service;
 use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
@@ -35,6 +36,7 @@ pub fn run(args: AgentArgs) -> Result<ExitCode, Error> {
         return Ok(ExitCode::SUCCESS);
     }
 
+    service::starting("finding this host's address");
     let config = last_start::configuration(|find_address| args.config.load_with(find_address))?;
     start(config, &args.log, std::env::args_os().skip(1).collect(), || {})
 }

@@ -43,6 +43,8 @@ use crate::runtimes::orchestrators::{kubernetes, nomad};
 use crate::runtimes::{cdi, cni, networks, watch};
 use crate::store::{DirStore, Store as _};
 
+/// A thread that waits for a slow disk must not stop the answers to the watchdog.
+const WORKER_THREADS_MIN: usize = 2;
 /// Limits the async runtime on hosts with many cores, because every thread keeps its own stack and buffers.
 const WORKER_THREADS_MAX: usize = 4;
 /// How long an unused blocking thread is kept. tokio assigns work to its threads in turn, so with its default of 10 s,
@@ -64,7 +66,11 @@ pub fn start(
     heap::tune();
     std::thread::spawn(beside);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKER_THREADS_MAX))
+        .worker_threads(
+            std::thread::available_parallelism()
+                .map_or(1, usize::from)
+                .clamp(WORKER_THREADS_MIN, WORKER_THREADS_MAX),
+        )
         .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
         .enable_all()
         .build()
@@ -108,7 +114,9 @@ async fn serve(
     let _held = crate::store::lock_directory(&config.run_dir, "run_dir")
         .with_context(|| format!("cannot use run_dir {}", config.run_dir.display()))?;
     raise_fd_limit().context("cannot raise the open file limit")?;
+    service::starting("waiting for the engine");
     let engine = Arc::new(engine::find(&config, log)?);
+    service::starting("checking the kernel and the disk");
     let seams = open_environment(&config, &certificates, &engine).await?;
     // Fail before the start is counted, or the agent would wait for up to a minute after the repair.
     let http = listeners::http(&config)?;
@@ -117,6 +125,7 @@ async fn serve(
     let wireguard = if seams.kernel.uses_kernel_wireguard() { "kernel" } else { "userspace" };
     let mut stop = signal(SignalKind::terminate()).context("cannot handle signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle signals")?;
+    service::starting("restoring the members");
     let agent = super::start((*config).clone(), seams).await?;
     agent.handle.metrics.set_engine(engine.clone());
     findings::report(&agent.findings, config.clone(), engine.clone(), agent.kernel.clone());

@@ -48,6 +48,13 @@ pub fn is_managed() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
+/// Asks the service manager for time for the next step of the start. A slow start then succeeds, and one that hangs ends.
+pub fn starting(step: &str) {
+    const STEP_TIMEOUT_US: u32 = 90_000_000;
+    tracing::debug!("{step}");
+    notify(&[NotifyState::ExtendTimeoutUsec(STEP_TIMEOUT_US), NotifyState::Status(step)]);
+}
+
 /// Notifies the service manager that the process is ready.
 pub fn ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);

@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use netplumb::engine::EngineServer;
+
 use super::files::InstalledFiles;
 use super::pause;
 use super::progress::Progress;
 use super::units::{self, UNITS};
 use super::{program, runtimes};
+use crate::config::DEFAULT_ENGINE_SOCKET;
 use crate::error::Error;
 use crate::store::{sync_name, write_whole};
 
@@ -110,6 +113,12 @@ fn write(files: &InstalledFiles, path: &Path, bytes: &[u8], mode: u32) -> Result
 /// # Errors
 /// The agent fails to start. The error is the one that the agent logged.
 pub fn start(restart: bool, progress: &mut Progress) -> Result<bool, Error> {
+    // systemd does not notice that the file of its socket is gone, as after `warren reset`.
+    if !EngineServer::is_listening(Path::new(DEFAULT_ENGINE_SOCKET)) {
+        // This fails if an operator's own service comes without that unit.
+        _ = systemctl(&["stop", "warren-engine.socket"], progress, STARTING);
+    }
+
     let was_started = is_agent("is-enabled") && is_agent("is-active");
     systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
     sync_links()?;

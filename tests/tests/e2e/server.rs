@@ -5,6 +5,7 @@ mod boot;
 mod habits;
 mod life;
 mod removal;
+mod slowness;
 
 use std::path::PathBuf;
 

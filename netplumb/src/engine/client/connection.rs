@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{Shutdown, SocketAddrUnix};
 use tokio::time::Instant;
 
@@ -32,6 +33,8 @@ impl Connection {
     pub(super) fn open(socket: &Path) -> Result<Connection, EngineError> {
         let open = || -> io::Result<(Channel, [u8; HELLO_BYTES])> {
             let connection = unix_socket()?;
+            // Otherwise a full backlog would block without limit.
+            set_socket_timeout(&connection, Timeout::Send, Some(IO_TIMEOUT))?;
             rustix::net::connect(&connection, &SocketAddrUnix::new(socket)?)?;
             let channel = Channel::new(connection, IO_TIMEOUT)?;
             let mut hello = [0; HELLO_BYTES];
