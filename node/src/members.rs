@@ -31,12 +31,14 @@ mod stopping;
 mod tests;
 mod volumes;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::kernel::Kernel;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::time::Instant;
 
@@ -72,6 +74,8 @@ pub struct Members<K> {
     pending: PendingAttaches,
     builds: BuildQueue,
     starts: Starts,
+    /// Since when each reserved address or interface has waited for its container.
+    unused_since: Mutex<BTreeMap<MemberId, Instant>>,
     /// Tells waiting drains which members are to stay.
     undone_drains: broadcast::Sender<Vec<MemberId>>,
     pub(crate) recovery: Arc<Recovery<K>>,
@@ -98,6 +102,7 @@ impl<K: Kernel> Members<K> {
             pending,
             builds,
             starts,
+            unused_since: Mutex::default(),
             undone_drains: broadcast::Sender::new(UNDONE_DRAINS_MAX),
             recovery,
         });

@@ -37,7 +37,7 @@ use crate::error::Error;
 use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
-use crate::runtimes::docker::Plugin;
+use crate::runtimes::docker::{Plugin, slow_starts};
 use crate::runtimes::internal::RouteCheck;
 use crate::runtimes::orchestrators::{kubernetes, nomad};
 use crate::runtimes::{cdi, cni, networks, watch};
@@ -263,6 +263,9 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
     let mut tasks = JoinSet::new();
     tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
     tasks.spawn(api.agent.failures.clone().run());
+    if plugin.is_some() {
+        tasks.spawn(slow_starts::renew_reservations(api.clone()));
+    }
 
     let route_check = RouteCheck::start(&api.agent.findings);
     let docker = plugin.as_ref().map(|_| &config.docker.socket);

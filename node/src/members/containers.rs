@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Members;
 use super::reservations::UNUSED_TIMEOUT;
 use crate::agent::{TICK, interval};
-use crate::host::model::{Entry, RuntimeEndpoint};
+use crate::host::model::{Entry, Journal, RuntimeEndpoint};
 
 /// The action to take for a member after its container has been checked.
 #[derive(Debug, PartialEq)]
@@ -69,23 +69,37 @@ pub(super) async fn check<K: Kernel>(members: Arc<Members<K>>) {
 
 /// Releases reservations and interfaces that no container has used in time.
 pub(super) async fn release_unused<K: Kernel>(members: Arc<Members<K>>) {
-    let (mut tick, mut unused_since) = (interval(TICK), BTreeMap::<MemberId, Instant>::new());
+    let mut tick = interval(TICK);
     loop {
         tick.tick().await;
-        let (now, journal) = (Instant::now(), members.handle.state.borrow().journal.clone());
-        let is_unused = |e: &&Entry| e.is_awaiting_runtime() || e.endpoint == Some(RuntimeEndpoint::Reserved);
-        let since = |e: &Entry| (e.member.clone(), unused_since.get(&e.member).copied().unwrap_or(now));
-        unused_since = journal.live().filter(is_unused).map(since).collect();
-        let expired = unused_since.iter().filter(|(_, since)| now - **since >= UNUSED_TIMEOUT);
-        for Entry { member, address, .. } in
-            Vec::from_iter(expired.filter_map(|(member, _)| journal.get(member)))
-        {
+        let journal = members.handle.state.borrow().journal.clone();
+        let expired = expired_reservations(&journal, &mut members.unused_since.lock());
+        for Entry { member, address, .. } in expired {
             tracing::warn!(%member, %address, "no container used the reserved address: releasing it");
             if let Err(error) = members.release(member.clone()).await {
                 tracing::warn!("failed to release an unused address: {error}");
             }
         }
     }
+}
+
+/// Updates `unused_since`, and returns the members that have waited too long.
+fn expired_reservations<'j>(
+    journal: &'j Journal,
+    unused_since: &mut BTreeMap<MemberId, Instant>,
+) -> Vec<&'j Entry> {
+    let before = std::mem::take(unused_since);
+    let mut expired = Vec::new();
+    for entry in journal.live() {
+        if entry.is_awaiting_runtime() || entry.endpoint == Some(RuntimeEndpoint::Reserved) {
+            let since = before.get(&entry.member).copied().unwrap_or_else(Instant::now);
+            unused_since.insert(entry.member.clone(), since);
+            if since.elapsed() >= UNUSED_TIMEOUT {
+                expired.push(entry);
+            }
+        }
+    }
+    expired
 }
 
 #[cfg(test)]

@@ -24,6 +24,8 @@ use crate::networks::allocate::{ATTACH_TIMEOUT, run_rounds};
 
 /// The host's own namespace.
 const HOST_NETNS: &str = "/proc/self/ns/net";
+/// Time limit for building an interface. It is long, because Docker waits, but never repeats a start that has failed.
+const BIND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval for checking whether the runtime has moved the interface.
 const SANDBOX_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to poll at `SANDBOX_INTERVAL`. After that, the agent checks once per tick.
@@ -45,10 +47,15 @@ impl<K: Kernel> Members<K> {
         run_rounds(&self.handle, |local, attempt| reservations::reserve_address(local, asked, attempt)).await
     }
 
+    /// Keeps a member's interface for another minute, because its container is still starting.
+    pub fn renew_reservation(&self, member: &MemberId) {
+        self.unused_since.lock().remove(member);
+    }
+
     /// Binds a reserved address to a container. When this returns, the member's interface is in the host's namespace,
     /// under the name in the entry.
     pub async fn bind_endpoint(&self, binding: EndpointBinding) -> Result<(Entry, Propagation), Error> {
-        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        let deadline = Instant::now() + BIND_TIMEOUT;
         let bound = match self.bind_once(&binding).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
                 // Reserve the address again, because the reservation was lost when the agent restarted.

@@ -18,7 +18,7 @@ use crate::host::model::{Entry, RuntimeEndpoint};
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_name};
 
-/// How long a reserved address or its interface is kept if no container uses it.
+/// How long a reserved address or its interface is kept if no container uses it, and its runtime does not renew it.
 pub(super) const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One round of reserving an address.

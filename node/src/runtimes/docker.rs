@@ -10,6 +10,7 @@ pub(super) mod labels;
 mod objects;
 pub(super) mod options;
 mod requester;
+pub mod slow_starts;
 mod wire;
 
 use std::collections::BTreeMap;

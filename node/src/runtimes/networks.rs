@@ -31,6 +31,8 @@ const OWN_LABEL: &str = "warren.id";
 /// How often to check the runtimes even if the region is unchanged: Podman before version 5 has no events
 /// for networks, and a failure may have passed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a request to a runtime may take. A slow runtime must not count as a stopped one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum interval between checks of the region's records.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of networks that the agent creates in one runtime. Another host could publish any number of names.
@@ -196,7 +198,7 @@ impl ContainerRuntime {
         let is_docker = socket == config.docker.socket;
         let plugin = config.docker.plugin.as_ref().filter(|_| is_docker);
         let driver = plugin.and_then(|plugin| plugin.file_stem()?.to_str()).unwrap_or("warren").to_owned();
-        ContainerRuntime { engine: Engine::passive(socket), driver, is_docker }
+        ContainerRuntime { engine: Engine::passive(socket).within(REQUEST_TIMEOUT), driver, is_docker }
     }
 
     /// The runtime's command.

@@ -93,6 +93,9 @@ impl NetworkRemoval {
         for runtime in &mut runtimes {
             if runtime.is_docker && self.is_docker_used {
                 runtime.engine = Engine::new(&config.docker.socket).within(TIMEOUT);
+            } else if runtime.is_docker {
+                // A Docker that hangs is not worth a long wait then.
+                runtime.engine = Engine::passive(&config.docker.socket);
             }
         }
         runtimes

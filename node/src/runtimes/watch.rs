@@ -273,7 +273,7 @@ impl Watcher {
 
     /// Reads a container into the survey, or removes it from there if it no longer exists.
     async fn inspect(&mut self, id: &str) -> Result<Surveyed, Error> {
-        let container = self.runtime.engine.container(id).await;
+        let container = self.runtime.engine.unlocked_container(id).await;
         if container.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
             self.survey.containers.remove(id);
         }

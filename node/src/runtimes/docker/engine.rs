@@ -108,6 +108,20 @@ impl Engine {
         self.get(&format!("/containers/{}/json", segment(name)), &format!("container {name}")).await
     }
 
+    /// Like [`container`](Self::container), but gives up once the runtime has answered later requests. It is then not
+    /// slow, but holds the container's lock, perhaps for minutes.
+    pub async fn unlocked_container(&self, name: &str) -> Result<Container, Error> {
+        let later_requests = async {
+            tokio::time::sleep(TIMEOUT).await;
+            self.containers().await?;
+            self.containers().await
+        };
+        tokio::select! {
+            container = self.container(name) => container,
+            _ = later_requests => Err(Error::timeout(format!("Docker is busy with container {name}"))),
+        }
+    }
+
     /// The labels that warren reads of the image of a container with these labels. `known` are those from an earlier
     /// call. None if the image is missing, or if the container has no labels that could come from it.
     pub async fn image_labels(
