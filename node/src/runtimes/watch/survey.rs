@@ -130,9 +130,9 @@ impl Survey {
     fn not_started(&self, tool: &str, here: &HostId) -> Option<Finding> {
         let mut names = Vec::new();
         for Surveyed { container, .. } in self.containers.values() {
-            // Docker puts "remote:" before a driver's error, and names a driver that it cannot reach.
+            // Docker puts "remote:" before a driver's error, and names a driver that it cannot reach, or an interface that is gone.
             let is_drivers_error =
-                ["remote:", "warren"].iter().any(|word| container.state.error.contains(word));
+                ["remote:", "warren", "interface wh"].iter().any(|word| container.state.error.contains(word));
             let is_down = container.state.pid == 0 && container.has_restart_policy();
             if is_down && is_drivers_error && self.endpoints(container).next().is_some() {
                 names.push(container.name());
@@ -145,8 +145,13 @@ impl Survey {
             count(names.len(), "container")
         );
         let command = format!("{tool} start {}", names.join(" "));
-        let finding =
-            Finding::warning("containers-not-started", names.first()?, what, format!("run `{command}`"));
+        let finding = Finding::problem(
+            "containers-not-started",
+            Impact::Containers,
+            names.first()?,
+            what,
+            format!("run `{command}`"),
+        );
         Some(finding.repaired_by(here, command))
     }
 

@@ -65,6 +65,7 @@ fn docker_works_while_the_agent_cannot_start() {
         // The agent returns without a command.
         breakage.repair(&server);
         status_with(&server, "[containers-not-started]");
+        assert_eq!(server.run("warren status --check").code, 7);
         repair_in_shell("containers-not-started", seconds(60), |line| server.run(line));
         server.reaches("web", "web");
         status_with(&server, "Nothing to do");
