@@ -41,17 +41,20 @@ impl NetworkAdmin {
         change: NetworkChange,
     ) -> Result<(), Error> {
         check_network_name(&network.to_string())?;
+        let id = network.id(&self.handle.region);
+        let is_new = !self.handle.snapshot().journal.created_networks().contains_key(&id);
         let (written, settings) = (network.clone(), change.clone());
         run_rounds(&self.handle, move |local, attempt| {
             settings.domains(local.resources.ledger.networks.get(written.id(&local.here.region)).as_ref())?;
             records::create_network(local, written, subnet, ipv6, &settings, attempt)
         })
         .await?;
-        let saved = self.handle.wait_for_disk(ItemId::Network(network.id(&self.handle.region))).await;
-        if saved.is_err() {
-            // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
-            let _ = self.handle.change(move |local| records::remove_network(local, &network)).await?;
-            return saved;
+        if let Err(error) = self.handle.wait_for_disk(ItemId::Network(id)).await {
+            if is_new {
+                // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
+                let _ = self.handle.change(move |local| records::remove_network(local, &network)).await?;
+            }
+            return Err(error);
         }
         if change == NetworkChange::default() { Ok(()) } else { self.update(network, change).await }
     }

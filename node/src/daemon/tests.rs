@@ -69,6 +69,20 @@ async fn every_way_to_attach_enforces_the_same_limits() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_disk_undoes_only_the_creation_of_a_new_network() {
+    let store = MemoryStore::default();
+    let agent = agent(&MemoryNetwork::new(), 1, &kernel(1), store.clone(), gossip::unix_ns).await;
+    let old = NetworkId::random();
+    agent.networks.create(old.into(), None, false, Default::default()).await.unwrap();
+
+    store.slow_writes(Duration::from_secs(60));
+    for network in [NetworkId::random(), old] {
+        agent.networks.create(network.into(), None, false, Default::default()).await.unwrap_err();
+    }
+    shows(&agent, |state| state.journal.created_networks().keys().eq([&old])).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_record_that_cannot_be_published_blocks_no_other() {
     let (network, kernels) = (MemoryNetwork::new(), [kernel(1), kernel(2)]);
     let store = MemoryStore::default();
