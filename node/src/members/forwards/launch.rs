@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use crate::error::Error;
 use crate::host::model::Forward;
 
-const START_TIMEOUT: Duration = Duration::from_secs(25);
+/// Longer than the limits of an attach and of a check of the target together, and shorter than that of a command.
+const START_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// A forward that runs.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
