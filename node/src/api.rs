@@ -105,7 +105,7 @@ impl Drop for Api {
 }
 
 impl Api {
-    /// Serves the API on a Unix socket and on the listener `tcp`. Uses `socket` if given; otherwise binds a
+    /// Serves the API on a Unix socket and on the listener `tcp`, once that exists. Uses `socket` if given; otherwise binds a
     /// root-only socket at the configured path.
     ///
     /// # Errors
@@ -113,9 +113,8 @@ impl Api {
     pub fn serve(
         api: ApiState,
         socket: Option<std::os::unix::net::UnixListener>,
-        tcp: std::net::TcpListener,
+        tcp: impl Future<Output = TcpListener> + Send + 'static,
     ) -> anyhow::Result<Api> {
-        let tcp = TcpListener::from_std(tcp)?;
         let socket = match socket {
             Some(socket) => adopt(socket)?,
             None => bind(&api.config.socket())?,
@@ -124,7 +123,9 @@ impl Api {
         let (on_socket, on_tcp) = (private(api.clone()), public(api));
         let tasks = vec![
             tokio::spawn(connections::serve(socket, on_socket, Limit::Wait(SOCKET_CONNECTIONS_MAX))),
-            tokio::spawn(connections::serve(tcp, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX))),
+            tokio::spawn(async {
+                connections::serve(tcp.await, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX)).await
+            }),
         ];
         Ok(Api { tasks, socket: kept })
     }

@@ -76,6 +76,8 @@ pub(crate) enum Impact {
     Containers,
     /// Running containers work, but new ones may fail.
     NewContainers,
+    /// No container, but the metrics.
+    Monitoring,
     /// Nothing that lasts: the agents repair it.
     #[default]
     Passing,

@@ -148,6 +148,7 @@ async fn serve(
     joins.spawn(answer_joining_hosts(wire.clone(), agent.handle.clone(), certificates));
     let socket = inherited.listener(&config.socket());
     let is_inherited = socket.is_some();
+    let http = listeners::http_when_free(http, config.clone(), agent.findings.slot());
     let api = Api::serve(api, socket, http)?;
     tasks.spawn(agent.forwards.clone().run());
     agent.findings.slot().set(group::share_socket(&config));

@@ -100,10 +100,16 @@ fn taken_ports_are_reported() {
     refuses(&host, &[], 1, &["192.0.2.1:7946", "gossip.listen"]);
     drop(gossip);
     let http = host.netns().enter(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 9479))).unwrap();
-    refuses(&host, &[], 1, &["127.0.0.1:9479", "http.listen"]);
-    drop(http);
     host.start_agent();
+    eventually(seconds(20), "the agent runs without its metrics", || {
+        let status = host.warren(&["status", "--check"]);
+        want(status.code == 7 && status.stdout.contains("[http-port-taken]"), status)
+    });
+    let _member = host.web();
+    assert!(host.shell("ss -ltnp sport = 9479").stdout.contains(&format!("pid={}", std::process::id())));
+    drop(http);
     host.wait_ready();
+    host.warren(&["status", "--check"]).ok();
     // A second agent with the same run_dir refuses to start.
     let (warren, config) =
         (process::warren().display().to_string(), host.write_config().display().to_string());
