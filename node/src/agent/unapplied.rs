@@ -1,11 +1,21 @@
 //! The findings of the agent's core.
 
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use rustix::fs::OFlags;
 
 use super::handle::Handle;
 use super::snapshot::AgentState;
 use crate::finding::{Finding, Impact};
 use crate::text::count;
+
+/// If ordinary users have fewer blocks left, the disk may be full.
+const FEW_BLOCKS: u64 = 64;
+/// Room for the files and directories that an attach may create.
+const ATTACH_BYTES: usize = 16 << 10;
 
 /// What the event loop could not apply to the kernel, to gossip or to the disk.
 pub(crate) fn core_findings(handle: &Handle, state: &AgentState, state_dir: &Path) -> Vec<Finding> {
@@ -40,11 +50,20 @@ fn unsaved_journal(handle: &Handle, state_dir: &Path) -> Option<Finding> {
 fn full_disk(state_dir: &Path) -> Option<Finding> {
     let (disk, dir) = (rustix::fs::statvfs(state_dir).ok()?, state_dir.display());
     // Some filesystems have no inode limit, and report 0 of 0.
-    let is_full = disk.f_bfree == 0 || (disk.f_ffree == 0 && disk.f_files > 0);
+    let is_full = disk.f_bfree == 0
+        || (disk.f_ffree == 0 && disk.f_files > 0)
+        || (disk.f_bavail < FEW_BLOCKS && is_write_refused(state_dir));
     let what = format!(
         "no space left in state_dir {dir}: this host's containers keep running, and new ones are refused"
     );
     is_full.then(|| Finding::problem("disk-full", Impact::NewContainers, dir, what, "Free some space"))
+}
+
+/// Only a write shows whether root has space left: ext4 counts blocks as free that it gives to nobody.
+fn is_write_refused(state_dir: &Path) -> bool {
+    let file = File::options().write(true).custom_flags(OFlags::TMPFILE.bits().cast_signed()).open(state_dir);
+    let written = file.and_then(|mut file| file.write_all(&[0; ATTACH_BYTES]));
+    written.is_err_and(|error| crate::store::is_disk_full(&error))
 }
 
 fn damaged_state(state_dir: &Path) -> Option<Finding> {

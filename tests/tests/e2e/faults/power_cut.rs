@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{UnmountFlags, unmount};
+use tests::findings::{wait_for_finding, wait_for_no_finding};
 use tests::machine::{Init, Machine};
 use tests::process::{self, Place};
 use tests::{Host, Lab, Outcome, eventually, lab, seconds, want};
@@ -193,4 +194,27 @@ fn a_revocation_that_cannot_be_saved_is_not_reported_as_done() {
     // No file can take the place of a directory.
     fs::create_dir(hosts[0].dir().join("state/statements.json")).unwrap();
     warren(&hosts[0], "region revoke b").refused(1, &["in force", "has not saved it"]);
+}
+
+/// ext4 keeps some blocks for root, and some for itself.
+#[test]
+fn a_full_ext4_is_reported_once_root_cannot_write() {
+    let lab = Lab::new("ext4");
+    let host = lab.host("a");
+    let disk = Disk::new(&host.dir().join("state"));
+    host.restart_agent();
+    let ballast = disk.dir.join("ballast");
+
+    let free = rustix::fs::statvfs(&disk.dir).unwrap();
+    fs::write(&ballast, vec![0; (free.f_bavail * free.f_frsize) as usize]).unwrap();
+    let _member = host.web();
+    warren(&host, "status --check").ok();
+
+    let container = host.container("late");
+    shell(&format!("sync -f {0}; dd if=/dev/zero bs=1k >>{0}", ballast.display())).refused(1, &["No space"]);
+    wait_for_finding(&host, ("disk-full", "no space left"), seconds(10));
+
+    fs::remove_file(ballast).unwrap();
+    wait_for_no_finding(&host, "disk-full", seconds(10));
+    container.join("shop", "late", "web");
 }
