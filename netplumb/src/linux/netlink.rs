@@ -31,7 +31,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 pub use underlay::{
-    default_address, delivery_error, host_addresses, host_routes, interface_with, is_reachable,
+    default_address, delivery_error, has_carrier, host_addresses, host_routes, interface_with, is_reachable,
     source_address, underlay_mtu,
 };
 

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use gossip::View;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::trust::Trust;
 use gossip::view::FIRST_RELEASE;
-use gossip::{Identity, View};
+use netplumb::netlink::has_carrier;
 
 use super::holders::{awaiting_renewal, host_certificates};
 use super::{Certificates, expiry};
 use crate::agent::AgentState;
+use crate::config::Config;
 use crate::finding::{Finding, Impact};
 use crate::host::ClockStanding;
 use crate::text::{count, duration};
@@ -71,7 +73,7 @@ pub(super) fn all(
         findings.extend(expiry::absent_hosts(state, &expired, now));
     }
     findings.extend(super::limits::findings(state, now));
-    findings.extend(authorities(identity, state));
+    findings.extend(authorities(certificates, state));
     findings
 }
 
@@ -121,7 +123,8 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
 }
 
 /// Changes of the region's authorities that an operator has to complete, and a lack of issuers.
-fn authorities(identity: &Identity, state: &AgentState) -> Vec<Finding> {
+fn authorities(certificates: &Certificates, state: &AgentState) -> Vec<Finding> {
+    let identity = &certificates.identity;
     let trust = identity.trust.current();
     let ca_host = ca_host(state, &trust);
     let waiting =
@@ -141,7 +144,7 @@ fn authorities(identity: &Identity, state: &AgentState) -> Vec<Finding> {
             Finding::warning("issuer-retiring", host, what, format!("complete it with `{command}`"));
         on_ca_host(finding, ca_host, &command)
     });
-    removals.chain(few_issuers(&state.view, &identity.host, ca_host)).collect()
+    removals.chain(few_issuers(&state.view, &certificates.config, ca_host)).collect()
 }
 
 /// A host with the CA's key: it issues certificates without being listed as an issuer.
@@ -160,7 +163,8 @@ fn on_ca_host(mut finding: Finding, ca_host: Option<&HostId>, command: &str) -> 
 }
 
 /// Warns if one failure would leave the region without an issuer.
-fn few_issuers(view: &View, here: &HostId, ca_host: Option<&HostId>) -> Option<Finding> {
+fn few_issuers(view: &View, config: &Config, ca_host: Option<&HostId>) -> Option<Finding> {
+    let here = &config.host;
     let [(only, issuer)] = view.issuers().collect::<Vec<_>>()[..] else { return None };
     let others = view
         .remaining_hosts()
@@ -171,9 +175,16 @@ fn few_issuers(view: &View, here: &HostId, ca_host: Option<&HostId>) -> Option<F
     let what = format!("only {only} can issue and renew certificates");
     // To an isolated host, all others look dead.
     if issuer.liveness == Liveness::Dead && !view.isolated {
+        // One of two hosts does not count as isolated, even if its own cable is out.
+        if !has_carrier(config.underlay.address) {
+            let what = what + ", and this host is not connected";
+            let fix = "check this host's network and its cable";
+            return Some(Finding::warning("issuer-dead", only, what, fix).follows_from_silence());
+        }
+
         let fix = format!(
-            "start it; or copy the backup of ca.key to another host's state directory, and run `warren hosts add --replace \
-             {only} USER@HOST` there"
+            "start it, or check the way to it; only if it is gone for good, copy the backup of ca.key to another host's state \
+             directory, and run `warren hosts add --replace {only} USER@HOST` there"
         );
         return Some(
             Finding::warning("issuer-dead", only, what + ", and it is dead", fix).follows_from_silence(),

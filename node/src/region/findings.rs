@@ -160,6 +160,11 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
             Some(address) => format!(
                 "start its agent, and check that it is reached at {address}; only if it is gone for good, {remove}"
             ),
+            None if view.hosts_up().count() == 1 => {
+                format!(
+                    "start its agent, or check this host's own network; only if {id} is gone for good, {remove}"
+                )
+            }
             None => format!("start its agent, or {remove}"),
         };
         let mut finding =

@@ -37,6 +37,7 @@ pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) up: bool,
+    pub(crate) has_carrier: bool,
     pub(crate) mtu: u32,
     /// IFLA_GROUP. It identifies warren's links, because it is the only marker that can be set when a link is created.
     pub(crate) group: u32,
@@ -73,6 +74,7 @@ impl From<LinkMessage> for Link {
             index: message.header.index,
             name: String::new(),
             up: message.header.flags.contains(LinkFlags::Up),
+            has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
             mtu: 0,
             group: 0,
             mac: None,

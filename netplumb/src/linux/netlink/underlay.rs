@@ -62,6 +62,12 @@ pub fn interface_with(address: IpAddr) -> Option<String> {
     Some(rtnl.link_at(index).ok()??.name)
 }
 
+/// Whether an interface has this address, and a cable that is plugged in.
+pub fn has_carrier(address: IpAddr) -> bool {
+    let link = interface_with(address).and_then(|name| Rtnl::open().ok()?.link(&name).ok()?);
+    link.is_some_and(|link| link.has_carrier)
+}
+
 /// As [`crate::Kernel::host_routes`], for the calling thread's namespace. Blocks.
 ///
 /// Errors: netlink fails.

@@ -20,6 +20,13 @@ fn members_start_without_a_network_and_the_rest_follows_it() {
     a.serve("near", "private");
     b.serve("far", "private");
 
+    b.set_plugged(false);
+    let status = status_with(&b, "[issuer-dead]");
+    assert!(status.contains("this host's network") && !status.contains("--replace"), "{status}");
+    // Other network managers keep the address.
+    b.run("ip address replace 192.0.2.2/24 dev lan0").ok();
+    assert!(!status_with(&b, "[issuer-dead]").contains("--replace"));
+
     for server in [&mut a, &mut b] {
         server.set_plugged(false);
         server.shut_down();
