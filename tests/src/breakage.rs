@@ -4,6 +4,8 @@ use crate::rack::{INSTALLED, Server};
 
 /// A binary that works while the installation is broken.
 pub const SPARE: &str = "/root/warren";
+const DROP_INS: &str = "/etc/systemd/system/warren.service.d";
+const DEPENDENCY: &str = "/etc/systemd/system/vpn.service";
 
 /// Why the agent cannot start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,16 +20,25 @@ pub enum Breakage {
     TruncatedBinary,
     /// The program never gets ready.
     Hang,
+    /// The state directory is a link to a disk that is not mounted.
+    MissingDisk,
+    /// A drop-in names an environment file that is gone.
+    MissingEnvironment,
+    /// A drop-in requires a unit that fails.
+    FailedDependency,
 }
 
 impl Breakage {
     /// All kinds.
-    pub const ALL: [Breakage; 5] = [
+    pub const ALL: [Breakage; 8] = [
         Breakage::MistypedKey,
         Breakage::MissingKey,
         Breakage::MissingBinary,
         Breakage::TruncatedBinary,
         Breakage::Hang,
+        Breakage::MissingDisk,
+        Breakage::MissingEnvironment,
+        Breakage::FailedDependency,
     ];
 
     /// Breaks the files. A running agent goes on.
@@ -40,6 +51,24 @@ impl Breakage {
             Breakage::TruncatedBinary => format!("head -c 99999 {SPARE} | install /dev/stdin {INSTALLED}"),
             Breakage::Hang => {
                 format!(r"printf '#!/bin/sh\nexec sleep 999\n' | install /dev/stdin {INSTALLED}")
+            }
+            Breakage::MissingDisk => {
+                "mv /var/lib/warren /root/disk && ln -sT /mnt/disk/warren /var/lib/warren".to_owned()
+            }
+            Breakage::MissingEnvironment => {
+                server.write(
+                    &format!("{DROP_INS}/lab.conf"),
+                    "[Service]\nEnvironmentFile=/etc/default/proxy\n",
+                );
+                "systemctl daemon-reload".to_owned()
+            }
+            Breakage::FailedDependency => {
+                server.write(DEPENDENCY, "[Service]\nType=oneshot\nExecStart=false\n");
+                server.write(
+                    &format!("{DROP_INS}/lab.conf"),
+                    "[Unit]\nRequires=vpn.service\nAfter=vpn.service\n",
+                );
+                "systemctl daemon-reload".to_owned()
             }
         };
         server.run(&format!("ln -f {INSTALLED} {SPARE} && {command}")).ok();
@@ -54,6 +83,10 @@ impl Breakage {
             Breakage::MissingBinary | Breakage::TruncatedBinary | Breakage::Hang => {
                 format!("ln -f {SPARE} {INSTALLED}")
             }
+            Breakage::MissingDisk => "rm /var/lib/warren && mv /root/disk /var/lib/warren".to_owned(),
+            Breakage::MissingEnvironment | Breakage::FailedDependency => {
+                format!("rm -rf {DROP_INS} {DEPENDENCY} && systemctl daemon-reload")
+            }
         };
         server.run(&command).ok();
     }
@@ -66,6 +99,9 @@ impl Breakage {
             Breakage::MissingBinary => "program is missing",
             Breakage::TruncatedBinary => "it crashes",
             Breakage::Hang => "it hangs",
+            Breakage::MissingDisk => "cannot set up /var/lib/warren",
+            Breakage::MissingEnvironment => "Failed to load environment files",
+            Breakage::FailedDependency => "it needs vpn.service",
         }
     }
 }

@@ -58,7 +58,13 @@ fn members_start_without_a_network_and_the_rest_follows_it() {
 fn docker_works_while_the_agent_cannot_start() {
     let lab = Lab::new("broken");
     let mut server = lone_host(&lab);
-    for breakage in [Breakage::MistypedKey, Breakage::MissingBinary] {
+    for breakage in [
+        Breakage::MistypedKey,
+        Breakage::MissingBinary,
+        Breakage::MissingDisk,
+        Breakage::MissingEnvironment,
+        Breakage::FailedDependency,
+    ] {
         breakage.cause(&server);
         server.shut_down();
         server.boot();
@@ -84,6 +90,32 @@ fn docker_works_while_the_agent_cannot_start() {
     server.run("warren up").refused(2, &["ungarded"]);
     promptly(&server, "docker rm -f web").ok();
     assert_cause_is_shown(&server, Breakage::MistypedKey);
+}
+
+/// coreos/bugs 1088: a daemon starts before the disk with its state.
+#[test]
+fn the_agent_waits_for_its_disk_and_docker_does_not() {
+    let lab = Lab::new("mount");
+    let mut server = lone_host(&lab);
+    server.shut_down();
+    std::fs::rename(server.file("/var/lib/warren"), server.file("/srv/disk")).unwrap();
+    // These servers have no devices, so a service takes the place of one that times out.
+    let device = "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nRemainAfterExit=yes\n\
+                  ExecStart=sh -c 'sleep 8; test -e /srv/plugged'\n";
+    server.write("/etc/systemd/system/disk.service", device);
+    server
+        .write("/etc/fstab", "/srv/disk /var/lib/warren none bind,nofail,x-systemd.requires=disk.service\n");
+
+    server.boot();
+    assert_eq!(running(&server), ["plain"]);
+    server.run("warren status").refused(3, &["it needs var-lib-warren.mount"]);
+    // This caller waits during a whole attempt.
+    server
+        .run("systemctl stop warren-fallback && warren status")
+        .refused(3, &["it needs var-lib-warren.mount"]);
+
+    server.write("/srv/plugged", "");
+    status_with(&server, "[containers-not-started]");
 }
 
 /// ZeroTier 1093: the order at shutdown.
