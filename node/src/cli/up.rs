@@ -81,7 +81,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let mut has_joined = host_key::complete(&config.tls)?;
     if args.open_firewall && args.choices.wait {
         // The inviting host's call has to get in. The region's VXLAN port is not known yet.
-        firewall::open(&config, &[HostPort::Udp(config.gossip.listen.port())], output::note)?;
+        firewall::open(&config, &[HostPort::Udp(config.gossip.listen.port())], None, output::note)?;
     }
     if let Some(token) = &token {
         has_joined |= join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
@@ -91,7 +91,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     process::check_underlay(&config)?;
     check_vxlan_port(&config)?;
     let has_opened_ports =
-        args.open_firewall && firewall::open(&config, &firewall::ports(&config), output::note)?;
+        args.open_firewall && firewall::open(&config, &firewall::ports(&config), None, output::note)?;
     if !args.open_firewall
         && let Some(Blockage { what, command }) = firewall::blockage(&config)
     {

@@ -3,19 +3,22 @@
 
 mod rules;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use netplumb::netlink::interface_with;
+use gossip::stand_in::is_stand_in;
+use netplumb::netlink::{default_address, interface_with};
 use serde::{Deserialize, Serialize};
 
+use self::rules::IncomingPackets;
 pub use self::rules::{Access, HostPort};
 use crate::config::Config;
 use crate::error::Error;
 use crate::region::address;
-use crate::store::{create_directory, gone, if_found, write_whole};
+use crate::store::{create_directory, gone, if_found, known_hosts, write_whole};
 
 /// The file in the state directory that lists the rules that warren has added.
 const ADDED_RULES: &str = "firewall.json";
@@ -26,6 +29,10 @@ const ADDED_RULES: &str = "firewall.json";
 pub enum Firewall {
     Ufw {
         status: String,
+        #[serde(default)]
+        interface: Option<String>,
+        #[serde(default)]
+        address: Option<IpAddr>,
     },
     Firewalld {
         /// The zone of the underlay's interface.
@@ -35,11 +42,16 @@ pub enum Firewall {
         zones: String,
         /// The zones after the next reload or boot.
         permanent_zones: String,
+        /// The ports of the services of each zone that has sources.
+        #[serde(default)]
+        source_service_ports: BTreeMap<String, Vec<String>>,
+        #[serde(default)]
+        address: Option<IpAddr>,
     },
 }
 
 /// A rule that admits everybody to a port.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Opening {
     Ufw { port: HostPort },
@@ -64,12 +76,22 @@ pub fn ports(config: &Config) -> Vec<HostPort> {
     ports
 }
 
-/// The ports that this host needs and to which its firewall admits nobody. A remote host needs none, unless it relays.
+/// The addresses of the other hosts, as far as this one has stored them. Those of remote hosts are unknown.
+fn other_hosts(config: &Config) -> BTreeSet<IpAddr> {
+    let known = known_hosts(&config.state_dir).unwrap_or_default();
+    let mut addresses: Vec<SocketAddr> = known.iter().map(|host| host.address).collect();
+    if addresses.is_empty() {
+        addresses.extend(config.other_seeds().iter().filter_map(|seed| seed.parse::<SocketAddr>().ok()));
+    }
+    addresses.into_iter().filter(|address| !is_stand_in(*address)).map(|address| address.ip()).collect()
+}
+
+/// The ports that this host needs and that its firewall closes to another host. A remote host needs none, unless it relays.
 pub fn blockage(config: &Config) -> Option<Blockage> {
     if config.is_remote() && config.relay.addresses.is_empty() {
         return None;
     }
-    Firewall::of_host(config)?.blockage(&ports(config), Access::Restricted)
+    Firewall::of_host(config)?.blockage(&ports(config), &other_hosts(config), Access::Restricted)
 }
 
 impl Firewall {
@@ -80,10 +102,11 @@ impl Firewall {
 
     /// Like [`of_host`](Self::of_host), for an address of a machine that has no configuration yet.
     pub fn at(address: Option<IpAddr>) -> Option<Firewall> {
+        let interface = address.and_then(interface_with);
         if let Some(status) =
             run("ufw status verbose").ok().filter(|status| status.contains("Status: active"))
         {
-            return Some(Firewall::Ufw { status });
+            return Some(Firewall::Ufw { status, interface, address });
         }
 
         // firewall-cmd can wait 10 s for a daemon that is not running.
@@ -92,79 +115,182 @@ impl Firewall {
         }
         let zones = run("firewall-cmd --list-all-zones").ok()?;
         let permanent_zones = run("firewall-cmd --permanent --list-all-zones").ok()?;
-        let section =
-            match address.and_then(interface_with).and_then(|name| rules::zone_with_interface(&zones, &name))
-            {
-                Some(section) => section.to_owned(),
-                None => run("firewall-cmd --list-all").ok()?,
-            };
+        let interface = interface.or_else(|| default_address(false).and_then(interface_with));
+        let section = match interface.and_then(|name| rules::zone_with_interface(&zones, &name)) {
+            Some(section) => section.to_owned(),
+            None => run("firewall-cmd --list-all").ok()?,
+        };
 
-        let zone = section.split_whitespace().next()?.to_owned();
-        let mut service_ports = Vec::new();
-        for service in rules::field(&section, "services") {
-            let details = run(&format!("firewall-cmd --info-service={service}")).unwrap_or_default();
-            service_ports.extend(rules::field(&details, "ports").into_iter().map(str::to_owned));
+        let mut source_service_ports = BTreeMap::new();
+        for section in zones.split("\n\n").filter(|section| !rules::field(section, "sources").is_empty()) {
+            source_service_ports.insert(rules::zone_name(section).to_owned(), service_ports(section));
         }
-        Some(Firewall::Firewalld { zone, service_ports, zones, permanent_zones })
+        Some(Firewall::Firewalld {
+            zone: rules::zone_name(&section).to_owned(),
+            service_ports: service_ports(&section),
+            zones,
+            permanent_zones,
+            source_service_ports,
+            address,
+        })
     }
 
-    /// Those of the ports whose access is less than `wanted`.
-    pub fn blockage(&self, ports: &[HostPort], wanted: Access) -> Option<Blockage> {
+    /// Those of the ports whose access is less than `wanted` for one of `hosts`, or, without any, for an unknown host.
+    pub fn blockage(&self, ports: &[HostPort], hosts: &BTreeSet<IpAddr>, wanted: Access) -> Option<Blockage> {
         let mut blocked = Vec::new();
         let mut commands = Vec::new();
         for port in ports {
-            let openings = self.missing_openings(*port, wanted);
+            let openings = self.missing_openings(*port, hosts, wanted);
             if !openings.is_empty() {
                 blocked.push(port.to_string());
-                commands.extend(openings.iter().map(Opening::add_command));
+                commands.extend(openings.iter().map(|(opening, access)| opening.advice(*access)));
             }
         }
         if blocked.is_empty() {
             return None;
         }
 
-        let name = match self {
-            Firewall::Ufw { .. } => "ufw",
-            Firewall::Firewalld { .. } => "firewalld",
-        };
         Some(Blockage {
-            what: format!("{name} blocks {}", blocked.join(" and ")),
+            what: format!("{} blocks {}", self.name(), blocked.join(" and ")),
             command: commands.join(" && "),
         })
     }
 
-    fn missing_openings(&self, port: HostPort, wanted: Access) -> Vec<Opening> {
-        let mut openings = Vec::new();
+    /// The rules that the port lacks, each with the worst access that it would replace.
+    fn missing_openings(
+        &self,
+        port: HostPort,
+        hosts: &BTreeSet<IpAddr>,
+        wanted: Access,
+    ) -> BTreeMap<Opening, Access> {
+        // Only remote hosts use TCP.
+        let hosts = hosts.iter().filter(|_| matches!(port, HostPort::Udp(_)));
+        let mut sources: Vec<_> = hosts.copied().map(Some).collect();
+        let is_for_anybody = sources.is_empty() || wanted == Access::Open;
+        if is_for_anybody {
+            sources.push(None);
+        }
+        // The next host probably comes from this one's subnet, which may have a zone of its own.
+        if let Firewall::Firewalld { zones, address: Some(own), .. } = self
+            && is_for_anybody
+            && rules::zone_of_source(zones, *own).is_some()
+        {
+            sources.push(Some(*own));
+        }
+
+        let mut missing = BTreeMap::new();
+        for (opening, access) in sources.into_iter().flat_map(|source| self.access(port, source)) {
+            if access < wanted {
+                let worst = missing.entry(opening).or_insert(access);
+                *worst = access.min(*worst);
+            }
+        }
+        missing
+    }
+
+    /// The access of one source, by the rule that would open the port to it.
+    fn access(&self, port: HostPort, source: Option<IpAddr>) -> BTreeMap<Opening, Access> {
+        let mut found = BTreeMap::new();
         match self {
-            Firewall::Ufw { status } => {
-                if rules::ufw_access(status, port) < wanted {
-                    openings.push(Opening::Ufw { port });
-                }
+            Firewall::Ufw { status, interface, address } => {
+                let packets =
+                    IncomingPackets { port, interface: interface.as_deref(), destination: *address, source };
+                found.insert(Opening::Ufw { port }, rules::ufw_access(status, packets));
             }
             // Both are changed, because a reload would drop the operator's other runtime rules.
-            Firewall::Firewalld { zone, service_ports, zones, permanent_zones } => {
+            Firewall::Firewalld {
+                zone,
+                service_ports,
+                zones,
+                permanent_zones,
+                source_service_ports,
+                address,
+            } => {
+                let packets = IncomingPackets { port, interface: None, destination: *address, source };
                 for (listing, is_permanent) in [(zones, false), (permanent_zones, true)] {
-                    if rules::firewalld_access(listing, zone, service_ports, port) < wanted {
-                        openings.push(Opening::Firewalld { port, zone: zone.clone(), is_permanent });
-                    }
+                    let zone =
+                        source.and_then(|source| rules::zone_of_source(listing, source)).unwrap_or(zone);
+                    let service_ports = source_service_ports.get(zone).unwrap_or(service_ports);
+                    let access = rules::firewalld_access(listing, zone, service_ports, packets);
+                    found.insert(Opening::Firewalld { port, zone: zone.to_owned(), is_permanent }, access);
                 }
             }
         }
-        openings
+        found
     }
 
-    /// Whether an operator's rule refuses the port. ufw would replace that rule with ours, or never reach ours.
-    fn denies(&self, port: HostPort) -> bool {
-        let Firewall::Ufw { status } = self else { return false };
-        let refusals = Vec::from_iter(
-            status.lines().filter(|line| !line.contains(" ALLOW ") && !line.contains(" LIMIT ")),
-        );
-        rules::ufw_access(status, port) < Access::Open
-            && rules::ufw_access(&refusals.join("\n"), port) == Access::Denied
+    /// Fails if an operator's rule refuses the port. Our rule would replace that one, or never be reached.
+    fn check_not_denied(&self, port: HostPort, hosts: &BTreeSet<IpAddr>) -> Result<(), Error> {
+        let missing = self.missing_openings(port, hosts, Access::Open);
+        let mut is_denied = missing.values().any(|access| *access == Access::Denied);
+        let hint = match self {
+            Firewall::Ufw { status, interface, address } => {
+                // A refusal also counts behind a rule that admits some.
+                let refusals: Vec<_> = status
+                    .lines()
+                    .filter(|line| !line.contains(" ALLOW ") && !line.contains(" LIMIT "))
+                    .collect();
+                let packets = IncomingPackets {
+                    port,
+                    interface: interface.as_deref(),
+                    destination: *address,
+                    source: None,
+                };
+                is_denied |=
+                    !missing.is_empty() && rules::ufw_access(&refusals.join("\n"), packets) == Access::Denied;
+                "find it with `ufw status numbered` and remove it with `ufw delete NUMBER`"
+            }
+            Firewall::Firewalld { .. } => {
+                "find that rich rule with `firewall-cmd --list-all-zones` and remove it"
+            }
+        };
+
+        if is_denied {
+            return Err(Error::conflict(format!("a rule of {} denies {port}", self.name()))
+                .hint(format!("{hint}, or leave out --open-firewall")));
+        }
+        Ok(())
+    }
+
+    fn name(&self) -> &'static str {
+        match self {
+            Firewall::Ufw { .. } => "ufw",
+            Firewall::Firewalld { .. } => "firewalld",
+        }
     }
 }
 
+/// The ports of the services in a zone's part of `firewall-cmd --list-all-zones`.
+fn service_ports(section: &str) -> Vec<String> {
+    let mut ports = Vec::new();
+    for service in rules::field(section, "services") {
+        let details = run(&format!("firewall-cmd --info-service={service}")).unwrap_or_default();
+        ports.extend(rules::field(&details, "ports").into_iter().map(str::to_owned));
+    }
+    ports
+}
+
 impl Opening {
+    /// The command for an operator. It puts the rule before one that denies the port.
+    fn advice(&self, access: Access) -> String {
+        match self {
+            _ if access != Access::Denied => self.add_command(),
+            // ufw does not prepend a rule that it has, even with another action. The first command replaces such a rule.
+            Opening::Ufw { port } => {
+                format!("ufw allow {port} && ufw delete allow {port} && ufw prepend allow {port}")
+            }
+            Opening::Firewalld { port, .. } => {
+                let rule = format!(
+                    "rule priority=-32768 port port={} protocol={} accept",
+                    port.number(),
+                    port.protocol()
+                );
+                self.add_command()
+                    .replace(&format!("--add-port={port}"), &format!("--add-rich-rule='{rule}'"))
+            }
+        }
+    }
+
     fn add_command(&self) -> String {
         match self {
             Opening::Ufw { port } => format!("ufw allow {port}"),
@@ -190,19 +316,27 @@ impl Opening {
     }
 }
 
-/// Opens these ports to everybody, and shows each command with `note`. Returns whether the firewall has changed.
+/// Opens these ports to everybody, also in the zones of the other hosts and of a new one. Shows each command with `note`.
+/// Returns whether the firewall has changed.
 ///
 /// # Errors
 /// An operator's rule denies a port, or a command fails.
-pub fn open(config: &Config, ports: &[HostPort], note: fn(&str)) -> Result<bool, Error> {
+pub fn open(
+    config: &Config,
+    ports: &[HostPort],
+    new_host: Option<IpAddr>,
+    note: fn(&str),
+) -> Result<bool, Error> {
     let Some(firewall) = Firewall::of_host(config) else { return Ok(false) };
-    if let Some(port) = ports.iter().find(|port| firewall.denies(**port)) {
-        return Err(Error::conflict(format!("a rule of ufw denies {port}"))
-            .hint("find it with `ufw status numbered` and remove it with `ufw delete NUMBER`, or leave out --open-firewall"));
+    let mut hosts = other_hosts(config);
+    hosts.extend(new_host);
+
+    let mut missing = Vec::new();
+    for port in ports {
+        firewall.check_not_denied(*port, &hosts)?;
+        missing.extend(firewall.missing_openings(*port, &hosts, Access::Open).into_keys());
     }
 
-    let missing =
-        Vec::from_iter(ports.iter().flat_map(|port| firewall.missing_openings(*port, Access::Open)));
     let mut added = added_rules(&config.state_dir)?;
     for opening in &missing {
         // The rule is listed first, so that a crash cannot leave an unlisted one behind.

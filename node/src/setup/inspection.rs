@@ -2,6 +2,7 @@
 //! nothing. Other versions read the result, so fields are only added.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use gossip::Limit;
@@ -42,6 +43,8 @@ pub struct Inspection {
     pub is_outdated: bool,
     /// The active firewall of a machine that is in no region.
     pub firewall: Option<Firewall>,
+    /// The address of such a machine that has the default route.
+    pub address: Option<IpAddr>,
 }
 
 impl Inspection {
@@ -52,8 +55,8 @@ impl Inspection {
         let settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
         if !settings.has("region") {
             // The firewall matters only for a join, and asking firewalld takes seconds.
-            let firewall = Firewall::at(default_address(false).or_else(|| default_address(true)));
-            return Ok(Inspection { firewall, ..bare });
+            let address = default_address(false).or_else(|| default_address(true));
+            return Ok(Inspection { firewall: Firewall::at(address), address, ..bare });
         }
         let config = settings.check(&address::unused)?;
         if let Some(outdated) = certificates::first_release(&config.tls.ca) {

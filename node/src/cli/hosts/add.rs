@@ -149,7 +149,7 @@ fn carry_out(plan: &AdditionPlan, mut addition: Addition<'_>) -> Result<(), Erro
     let new_issuer =
         addition.make_way(&plan.region, plan.limit.as_ref(), plan.role != MachineRole::Stranger)?;
 
-    let has_opened_ports = args.open_firewall && firewalls::open_here()?;
+    let has_opened_ports = args.open_firewall && firewalls::open_here(addition.delivery.machine.address)?;
     let sides = if args.open_firewall { Vec::new() } else { addition.firewalls() };
     // A join without a way takes half a minute to fail. One open side is enough for it, so it is tried anyway.
     if !is_host && let Some(advice) = firewalls::advice(&sides, Access::Restricted) {

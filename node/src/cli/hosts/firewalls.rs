@@ -1,5 +1,7 @@
 //! The firewalls on both sides of `warren hosts add`.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 
 use crate::cli::output;
@@ -32,16 +34,18 @@ pub(super) fn own_config() -> Result<Config, Error> {
 }
 
 /// Opens this host's ports. Returns whether its firewall has changed.
-pub(super) fn open_here() -> Result<bool, Error> {
+pub(super) fn open_here(new_host: Option<IpAddr>) -> Result<bool, Error> {
     let config = own_config()?;
-    firewall::open(&config, &firewall::ports(&config), output::note)
+    firewall::open(&config, &firewall::ports(&config), new_host, output::note)
 }
 
 /// What to run on each side whose access is less than `wanted`. None if there is no such side.
 pub(super) fn advice(sides: &[FirewallSide], wanted: Access) -> Option<String> {
     let mut repairs = Vec::new();
     for FirewallSide { name, firewall, ports } in sides {
-        if let Some(blockage) = firewall.as_ref().and_then(|firewall| firewall.blockage(ports, wanted)) {
+        if let Some(blockage) =
+            firewall.as_ref().and_then(|firewall| firewall.blockage(ports, &BTreeSet::new(), wanted))
+        {
             repairs.push(format!(
                 "on {name}, {}: run `{}` in a root shell there",
                 blockage.what, blockage.command
