@@ -1,6 +1,7 @@
 //! `warren doctor`: checks this host and its agent.
 
 pub(super) mod checks;
+mod listeners;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -74,6 +75,12 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
     }
     if let Some(blockage) = config.as_ref().ok().and_then(firewall::blockage) {
         findings.push(checks::firewall(&blockage, are_hosts_reached));
+    }
+    if let Ok(config) = &config {
+        // An agent before 0.7.0 has no forwards.
+        let forwards: Vec<_> =
+            if status.is_ok() { client.get("/v1/forwards").unwrap_or_default() } else { Vec::new() };
+        findings.extend(listeners::blocked(config, &forwards));
     }
 
     let worst = findings.iter().map(|finding| finding.state).max().unwrap_or(Health::Ok);

@@ -183,6 +183,18 @@ pub fn firewall(blockage: &Blockage, are_hosts_reached: bool) -> CheckResult {
         .hint(format!("run `{command}` in a root shell, or `warren up --open-firewall`"))
 }
 
+/// A port at which warren listens for other machines, and to which the firewall admits none.
+pub fn blocked_listener(blockage: &Blockage, purpose: &str, is_open_elsewhere: bool) -> CheckResult {
+    let Blockage { what, command } = blockage;
+    if is_open_elsewhere {
+        let detail =
+            format!("{what}, the port for {purpose}, except on another interface than the underlay's");
+        return checked("firewall", Health::Ok, detail);
+    }
+    checked("firewall", Health::Warning, format!("{what}, the port for {purpose}"))
+        .hint(format!("admit its clients; `{command}` in a root shell admits everybody"))
+}
+
 /// Checks the free space in the state directory.
 pub fn disk(path: &str, free: Result<u64, &str>) -> CheckResult {
     match free {

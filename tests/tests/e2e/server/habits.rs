@@ -3,7 +3,7 @@
 use tests::rack::{Firewall, Server};
 use tests::{Lab, guide};
 
-use super::{follow, footprint, lone_host, status_with, wait_until_healthy, with_binary};
+use super::{follow, footprint, join, lone_host, status_with, wait_until_healthy, with_binary};
 
 const AUTOMATION: &str = include_str!("../../../../docs/guides/automation.md");
 
@@ -31,6 +31,46 @@ fn a_blocking_firewall_is_named_on_each_side_with_its_command() {
     for server in [&a, &b] {
         wait_until_healthy(server);
         assert!(!server.run("warren doctor").stdout.contains("firewall"));
+    }
+}
+
+#[test]
+fn rules_for_one_interface_or_source_are_read_as_the_firewall_applies_them() {
+    let lab = Lab::new("zones");
+    let a = with_binary(&lab, 1, Some(Firewall::Ufw));
+    let b = with_binary(&lab, 2, Some(Firewall::Firewalld));
+    a.run("ufw allow in on lo && warren up").ok();
+    assert!(a.run("warren doctor").stdout.contains("ufw blocks 7946/udp and 4789/udp"));
+
+    a.run("ufw deny in on lan0 && ufw allow 7946/udp && ufw deny 4789/udp").ok();
+    a.run("warren up --open-firewall").refused(6, &["denies 7946/udp"]);
+    follow(&a, &a.run("warren doctor").stdout, "firewall: run");
+
+    b.run("firewall-cmd --zone=internal --add-source=192.0.2.1 && firewall-cmd --runtime-to-permanent").ok();
+    join(&a, &b, "--open-firewall");
+    b.run("firewall-cmd --zone=internal --query-port=4789/udp").ok();
+    a.serve("web", "private");
+    b.serve("far", "private");
+    a.reaches("web", "far");
+    for server in [&a, &b] {
+        wait_until_healthy(server);
+        assert!(!server.run("warren doctor").stdout.contains("firewall"));
+    }
+
+    b.run("firewall-cmd --zone=internal --add-rich-rule='rule port port=4789 protocol=udp drop'").ok();
+    follow(&b, &b.run("warren up").stderr, "firewalld blocks 4789/udp");
+    assert!(!b.run("warren doctor").stdout.contains("firewalld"));
+
+    for (port, listen) in [
+        (9479, r#"printf '[http]\nlisten = "0.0.0.0:9479"\n' >>/etc/warren/agent.toml && warren up"#),
+        (8443, "warren up --tcp-port 8443"),
+        (8080, "warren forward -d --public --network private 192.0.2.1:8080=far:80"),
+    ] {
+        let connect = format!("timeout 2 bash -c ': </dev/tcp/192.0.2.1/{port}'");
+        a.run(listen).ok();
+        b.run(&connect).refused(124, &[]);
+        follow(&a, &a.run("warren doctor").stdout, "admit its clients");
+        b.run(&connect).ok();
     }
 }
 
