@@ -19,7 +19,7 @@ use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
-use crate::setup::reset::{self, remove_state};
+use crate::setup::reset::{self, ResetScope, remove_state};
 use crate::setup::{firewall, orchestrators, program, systemd};
 use crate::text::count;
 
@@ -39,6 +39,10 @@ pub struct DownArgs {
     /// Also remove the warren binary, as on a host that `warren hosts add` has set up
     #[arg(long, conflicts_with = "only_networks")]
     uninstall: bool,
+    /// Stay in the region, and keep the certificates, settings and state, so that `warren up` brings the host back. The
+    /// package and `make uninstall` run this
+    #[arg(long, conflicts_with_all = ["only_networks", "uninstall"])]
+    keep_state: bool,
 }
 
 /// What `warren down` reports.
@@ -67,7 +71,9 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
         program::check_removable()?;
     }
 
-    let mut down = if args.only_networks || (args.uninstall && !is_set_up) {
+    let mut down = if args.keep_state && is_set_up {
+        switch_off(args, &log, &mut progress)?
+    } else if args.only_networks || (args.uninstall && !is_set_up) {
         remove_networks(args, &mut progress)?
     } else if is_set_up {
         leave(args, &log, &mut progress)?
@@ -96,7 +102,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     }
 
     // Scripts rely on the exit code 0 of a plain `warren down`.
-    if (args.only_networks || args.uninstall) && !down.leftovers.is_empty() {
+    if (args.only_networks || args.uninstall || args.keep_state) && !down.leftovers.is_empty() {
         return Err(Error::unavailable("not everything was removed")
             .hint("follow the notes above, and run this again"));
     }
@@ -127,18 +133,8 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     let reaches_region = membership.reaches_region(&config);
     membership.end(&config, progress)?;
     let region_informed = reaches_region || membership.is_alone(&config);
-    reset::reset_host(&config, log)?;
-    block_on(networks.finish(&config))?;
+    let down = clear_host(&config, networks, ResetScope::Everything, log, progress)?;
 
-    let mut leftovers = networks.leftovers;
-    leftovers.extend(orchestrators::uninstall(&config));
-    leftovers.extend(firewall::close(&config.state_dir));
-    let files = InstalledFiles::new(&config.state_dir);
-    if systemd::is_running() && systemd::is_installed() {
-        systemd::uninstall(&files, progress)?;
-    } else {
-        files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
-    }
     settings.remove_own();
     settings.save()?;
     remove_state(&config)?;
@@ -159,38 +155,79 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
         ),
         None => "Removed what an unfinished `warren up` had created.".to_owned(),
     };
-    Ok(HostDown {
-        left,
-        region_informed,
-        disconnected: networks.disconnected,
-        leftovers,
-        summary: vec![summary],
-    })
+    Ok(HostDown { left, region_informed, summary: vec![summary], ..down })
 }
 
-/// Packages call this before their binary goes, so it also works with a broken configuration, and with none.
-fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown, Error> {
-    let path = Path::new(DEFAULT_PATH);
-    let config = match ConfigDocument::read(path).and_then(|settings| settings.check(&address::unused)) {
-        Ok(config) => config,
-        Err(_) => {
-            Config::parse(path, "region = 'none'\nhost = 'none'", std::iter::empty(), &[], &address::unused)?
-        }
-    };
+fn switch_off(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<HostDown, Error> {
+    let config = config_or_defaults()?;
+    let networks = disconnect_and_stop(args, &config, progress)?;
+    let down = clear_host(&config, networks, ResetScope::Members, log, progress)?;
 
-    let mut networks = NetworkRemoval::new(&config);
-    if is_agent_running(&config) {
+    let summary =
+        format!("warren is off. Its settings and {} are kept for `warren up`.", config.state_dir.display());
+    Ok(HostDown { summary: vec![summary], ..down })
+}
+
+/// Takes warren out of the kernel, the runtimes, the firewall and systemd, after the agent has stopped. Every way to
+/// remove warren goes through here.
+fn clear_host(
+    config: &Config,
+    mut networks: NetworkRemoval,
+    scope: ResetScope,
+    log: &LogArgs,
+    progress: &mut Progress,
+) -> Result<HostDown, Error> {
+    // The runtimes are freed even if this fails, because a package's binary goes in any case.
+    let reset = reset::reset_host(config, scope, log);
+    block_on(networks.finish(config))?;
+    let mut leftovers = networks.leftovers;
+    leftovers.extend(orchestrators::uninstall(config));
+    leftovers.extend(firewall::close(&config.state_dir));
+    reset?;
+
+    let files = InstalledFiles::new(&config.state_dir);
+    if systemd::is_running() && systemd::is_installed() {
+        systemd::uninstall(&files, progress)?;
+    } else {
+        files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
+    }
+    Ok(HostDown { disconnected: networks.disconnected, leftovers, ..HostDown::default() })
+}
+
+/// A package must be removable with a broken configuration, and with none.
+fn config_or_defaults() -> Result<Config, Error> {
+    let path = Path::new(DEFAULT_PATH);
+    if let Ok(config) = ConfigDocument::read(path).and_then(|settings| settings.check(&address::unused)) {
+        return Ok(config);
+    }
+    Ok(Config::parse(path, "region = 'none'\nhost = 'none'", std::iter::empty(), &[], &address::unused)?)
+}
+
+/// Stops the agent without leaving the region.
+fn disconnect_and_stop(
+    args: &DownArgs,
+    config: &Config,
+    progress: &mut Progress,
+) -> Result<NetworkRemoval, Error> {
+    let mut networks = NetworkRemoval::new(config);
+    if is_agent_running(config) {
         if !args.yes
             && !output::ask("The agent would stop, and all containers would leave their private networks")
         {
             return Err(Error::conflict("the agent is running")
                 .hint("add --yes to stop it and disconnect its containers"));
         }
-        block_on(networks.disconnect(&config))?;
-        Membership::read(&config)?.stop(&config, progress)?;
+        block_on(networks.disconnect(config))?;
+        Membership::read(config)?.stop(config, progress)?;
     } else if systemd::is_running() && systemd::is_installed() {
         systemd::stop(progress)?;
     }
+    Ok(networks)
+}
+
+fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown, Error> {
+    let config = config_or_defaults()?;
+    let mut networks = disconnect_and_stop(args, &config, progress)?;
     block_on(networks.finish(&config))?;
     if let Err(error) = block_on(crate::members::forwards::status::end_all(&config.run_dir))? {
         networks.leftovers.push(format!("cannot end the forwards: {error}"));

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::config::ConfigArgs;
 use crate::daemon::log::LogArgs;
 use crate::error::Error;
-use crate::setup::reset::reset_host;
+use crate::setup::reset::{ResetScope, reset_host};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -23,6 +23,6 @@ pub struct ResetArgs {
 
 pub fn run(args: ResetArgs) -> Result<ExitCode, Error> {
     args.log.start()?;
-    reset_host(&args.config.load_offline()?, &args.log)?;
+    reset_host(&args.config.load_offline()?, ResetScope::Everything, &args.log)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -15,21 +15,30 @@ use crate::config::{Config, DEFAULT_STATE_DIR, Tls};
 use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
 use crate::error::Error;
+use crate::host::model::ItemId;
 use crate::host::projection;
 use crate::members::forwards::status::{end_all, remove_sockets};
 use crate::store::{self, DirStore, Store as _, gone, sync_name};
+
+/// How much of the journal a reset removes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ResetScope {
+    /// Networks, rules and forwards stay for the next agent.
+    Members,
+    Everything,
+}
 
 /// Removes everything the agent created on this host.
 ///
 /// # Errors
 /// The agent is running, or something cannot be removed.
-pub fn reset_host(config: &Config, log: &LogArgs) -> Result<(), Error> {
+pub fn reset_host(config: &Config, scope: ResetScope, log: &LogArgs) -> Result<(), Error> {
     std::fs::create_dir_all(&config.run_dir)
         .map_err(|e| Error::failed(format!("cannot create {}: {e}", config.run_dir.display())))?;
     let _held =
         store::lock_directory(&config.run_dir, "run_dir").map_err(|e| unusable(&config.run_dir, &e))?;
     let store = DirStore::open(&config.state_dir).map_err(|e| unusable(&config.state_dir, &e))?;
-    Ok(block_on(reset(config, &store, log))??)
+    Ok(block_on(reset(config, &store, scope, log))??)
 }
 
 fn unusable(dir: &Path, error: &io::Error) -> Error {
@@ -44,7 +53,7 @@ fn unusable(dir: &Path, error: &io::Error) -> Error {
     }
 }
 
-async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Result<()> {
+async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogArgs) -> anyhow::Result<()> {
     super::orchestrators::remove_entries(config)?;
     let stored = store.load()?;
     end_all(&config.run_dir).await?;
@@ -65,7 +74,9 @@ async fn reset(config: &Config, store: &DirStore, log: &LogArgs) -> anyhow::Resu
     }
     kernel.remove_orphans(&OwnedObjects::default()).await?;
     for id in stored.items().keys() {
-        store.remove(id).await.context("cannot remove the journal")?;
+        if scope == ResetScope::Everything || matches!(id, ItemId::Member(_)) {
+            store.remove(id).await.context("cannot remove the journal")?;
+        }
     }
     drop((reconciler, kernel));
     if let Some(engine) = Arc::into_inner(engine) {

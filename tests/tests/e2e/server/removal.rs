@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use tests::breakage::Breakage;
-use tests::rack::Server;
+use tests::rack::{Firewall, Server};
 use tests::{Lab, Outcome, eventually, seconds, want};
 
 use super::{
@@ -120,4 +120,38 @@ fn new_units_reach_a_host_of_make_install_and_make_uninstall_frees_docker() {
     make_install(&b, "HEAD", "--remove");
     assert_eq!(b.run(NETWORKS).stdout, "bridge host none\n");
     assert_eq!(b.run("find /etc/systemd -name 'warren*'").stdout, "");
+}
+
+#[test]
+fn every_way_to_remove_warren_frees_the_runtimes_and_the_firewall() {
+    const LIST: &str = "/etc/cni/net.d/10-cluster.conflist";
+    let lab = Lab::new("ways");
+    let server = Server::rent(&lab, 1, Some(Firewall::Ufw));
+    std::fs::copy(tests::process::warren(), server.file("/root/built")).unwrap();
+    let rules = server.run("ufw status").stdout;
+
+    for remove in ["node/dist/install --remove", "sh node/dist/debian/prerm remove", "warren down --yes"] {
+        make_install(&server, "HEAD", "");
+        let is_new = !server.file("/var/lib/warren").exists();
+        server.run("warren up --open-firewall").ok();
+        if is_new {
+            server
+                .run("warren network create shop && warren expose -d --network shop login 127.0.0.1:22")
+                .ok();
+            server.serve("web", "shop");
+        }
+        eventually(seconds(60), "the network and its forward are kept", || {
+            let greeting = server.run("docker exec web sh -c 'sleep 1 | timeout 2 nc login 22'");
+            want(greeting.stdout.contains("SSH-2"), greeting)
+        });
+        server.write(
+            LIST,
+            r#"{"cniVersion": "1.0.0", "name": "cluster", "plugins": [{"type": "bridge"}, OWN]}"#,
+        );
+
+        server.run(remove).ok();
+        server.run(&format!("grep bridge {LIST} && ! grep warren {LIST} && ! ls /run/warren/netns")).ok();
+        assert_eq!(server.run(NETWORKS).stdout, "bridge host none\n", "{remove}");
+        assert_eq!(server.run("ufw status").stdout, rules, "{remove}");
+    }
 }
