@@ -2,6 +2,7 @@
 
 pub mod cdi;
 pub mod cni;
+pub mod disconnections;
 pub mod docker;
 mod hints;
 pub mod hook;

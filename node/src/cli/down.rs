@@ -14,6 +14,7 @@ use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
 use crate::daemon::log::LogArgs;
 use crate::error::Error;
 use crate::region::address;
+use crate::runtimes::disconnections;
 use crate::runtimes::removal::{Disconnected, NetworkRemoval};
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
@@ -21,13 +22,14 @@ use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
 use crate::setup::{firewall, orchestrators, program, systemd};
+use crate::store::gone;
 use crate::text::count;
 
 #[derive(Debug, clap::Args)]
 #[command(
     long_about = "Leave the region and remove what `warren up` created: the host's certificate, ca.key and the settings, the \
                   services, plugins and firewall rules, and warren's networks in Docker and Podman. Their containers are disconnected, stopped \
-                  ones too, and keep running. An operator's own settings and certificates are kept."
+                  ones too, and keep running; they are reconnected if the host returns to its region. An operator's own settings and certificates are kept."
 )]
 pub struct DownArgs {
     /// Do not ask for confirmation
@@ -82,15 +84,21 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     };
     // The repair of a leftover may need the binary.
     if args.uninstall && down.leftovers.is_empty() {
+        let records = disconnections::directory(&config_or_defaults()?.state_dir);
+        gone(std::fs::remove_dir_all(&records))
+            .map_err(|error| Error::failed(format!("cannot remove {}: {error}", records.display())))?;
         program::remove()?;
         down.summary.push("warren is uninstalled.".to_owned());
     }
 
     out.one(&down, down.left.as_deref().unwrap_or_default(), || down.summary.clone());
     for Disconnected { runtime, network, container } in &down.disconnected {
-        output::note(&format!(
-            "disconnected {container}; if this host joins again, `{runtime} network connect {network} {container}` undoes that"
-        ));
+        let undo = if args.uninstall {
+            format!("if this host joins again, `{runtime} network connect {network} {container}` undoes that")
+        } else {
+            format!("it returns to {network} if this host returns to its region")
+        };
+        output::note(&format!("disconnected {container}; {undo}"));
     }
     if !down.disconnected.is_empty() {
         output::note(

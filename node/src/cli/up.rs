@@ -1,5 +1,6 @@
 //! `warren up`: sets up this machine as a host in a region, or completes a partial setup.
 
+mod reconnect;
 mod report;
 
 use std::path::Path;

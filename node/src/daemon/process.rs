@@ -40,7 +40,7 @@ use crate::region::{answer_joining_hosts, displacement};
 use crate::runtimes::docker::{Plugin, slow_starts};
 use crate::runtimes::internal::RouteCheck;
 use crate::runtimes::orchestrators::{kubernetes, nomad};
-use crate::runtimes::{cdi, cni, networks, watch};
+use crate::runtimes::{cdi, cni, disconnections, networks, watch};
 use crate::store::{DirStore, Store as _};
 
 /// A thread that waits for a slow disk must not stop the answers to the watchdog.
@@ -277,6 +277,7 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
         let hook = cdi::Hook { warren, socket: config.socket() };
         tasks.spawn(cdi::follow(file, hook, api.state.clone()));
     }
+    tasks.spawn(disconnections::follow(api.clone()));
     tasks.spawn(cni::deferred::catch_up(api.clone()));
     if config.nomad.enabled {
         tasks.spawn(nomad::follow(api.clone()));

@@ -118,7 +118,7 @@ pub(super) fn wrong_network(name: &str, what: String, fix: &str) -> Finding {
 }
 
 /// The private network of a runtime's network that an agent has created.
-fn own_id(network: &Network) -> Option<NetworkId> {
+pub(super) fn own_id(network: &Network) -> Option<NetworkId> {
     network.labels.get(OWN_LABEL)?.parse().ok()
 }
 

@@ -9,9 +9,10 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::docker::engine::Engine;
+use super::disconnections::{Disconnection, region_cas};
+use super::docker::engine::{Engine, Network};
 use super::docker::with_removals_allowed;
-use super::networks::ContainerRuntime;
+use super::networks::{ContainerRuntime, own_id};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::store::has_docker_networks;
@@ -59,7 +60,7 @@ impl NetworkRemoval {
     pub async fn disconnect(&mut self, config: &Config) {
         for runtime in self.runtimes(config) {
             for network in own_networks(&runtime).await.unwrap_or_default() {
-                if let Err(error) = self.empty(&runtime, &network).await {
+                if let Err(error) = self.empty(config, &runtime, &network).await {
                     tracing::debug!(network, "cannot disconnect all containers yet: {error}");
                 }
             }
@@ -70,10 +71,10 @@ impl NetworkRemoval {
     pub async fn finish(&mut self, config: &Config) {
         for runtime in self.runtimes(config) {
             let Some(socket) = config.docker.plugin.as_ref().filter(|_| runtime.is_docker) else {
-                self.remove_networks(&runtime).await;
+                self.remove_networks(config, &runtime).await;
                 continue;
             };
-            if let Err(error) = with_removals_allowed(socket, self.remove_networks(&runtime)).await {
+            if let Err(error) = with_removals_allowed(socket, self.remove_networks(config, &runtime)).await {
                 self.leftovers
                     .push(format!("cannot remove warren's networks from Docker ({error:#}): run `{RETRY}`"));
             }
@@ -101,7 +102,7 @@ impl NetworkRemoval {
         runtimes
     }
 
-    async fn remove_networks(&mut self, runtime: &ContainerRuntime) {
+    async fn remove_networks(&mut self, config: &Config, runtime: &ContainerRuntime) {
         let is_used_docker = runtime.is_docker && self.is_docker_used;
         let networks = match own_networks(runtime).await {
             Ok(networks) => networks,
@@ -116,7 +117,7 @@ impl NetworkRemoval {
         };
 
         for network in networks {
-            let emptied = self.empty(runtime, &network).await;
+            let emptied = self.empty(config, runtime, &network).await;
             let removed = runtime.engine.remove_network(&network).await;
             if let Err(error) = emptied.and(removed) {
                 let tool = runtime.tool();
@@ -132,17 +133,32 @@ impl NetworkRemoval {
     }
 
     /// Disconnects all of a network's containers that it can. Returns the last error.
-    async fn empty(&mut self, runtime: &ContainerRuntime, network: &str) -> Result<(), Error> {
+    async fn empty(
+        &mut self,
+        config: &Config,
+        runtime: &ContainerRuntime,
+        network: &str,
+    ) -> Result<(), Error> {
         let listed = runtime.engine.containers_in(network).await?;
         let mut containers = BTreeSet::from_iter(listed.iter().map(|container| container.name().to_owned()));
         // After a crash, Docker can have an endpoint without a container.
-        let endpoints = runtime.engine.network(network).await?.containers;
-        containers.extend(endpoints.into_values().map(|endpoint| endpoint.name));
+        let details = runtime.engine.network(network).await?;
+        containers.extend(details.containers.values().map(|endpoint| endpoint.name.clone()));
 
         let mut result = Ok(());
         for container in containers {
+            // The record is written first, in case this command is interrupted.
+            let record = describe(config, runtime, &details, &container).await;
+            _ = record.as_ref().map(|record| record.save(config));
+
             match runtime.engine.disconnect(network, &container).await {
                 Ok(()) => {
+                    // During a slow disconnect, the agent may have found the container connected, and removed the record.
+                    if let Some(Err(error)) = record.map(|record| record.save(config)) {
+                        tracing::warn!(
+                            "cannot remember {container}, so `warren up` will not reconnect it: {error}"
+                        );
+                    }
                     self.disconnected.insert(Disconnected {
                         runtime: runtime.tool(),
                         network: network.to_owned(),
@@ -155,6 +171,28 @@ impl NetworkRemoval {
         }
         result
     }
+}
+
+/// What it takes to connect a container again. None for an endpoint without a container.
+async fn describe(
+    config: &Config,
+    runtime: &ContainerRuntime,
+    network: &Network,
+    name: &str,
+) -> Option<Disconnection> {
+    let container = runtime.engine.container(name).await.ok()?;
+    Some(Disconnection {
+        cas: region_cas(config),
+        tool: runtime.tool().to_owned(),
+        socket: runtime.engine.socket().to_owned(),
+        container_id: container.id.clone(),
+        container: name.to_owned(),
+        network: network.name.clone(),
+        driver: network.driver.clone(),
+        private_network: runtime.private_network(network)?,
+        users_network: own_id(network).is_none().then(|| network.creation_request()),
+        settings: container.settings(&network.name)?.clone(),
+    })
 }
 
 /// The names of the networks that warren drives, including those that a user has created.

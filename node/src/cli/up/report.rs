@@ -9,6 +9,7 @@ use gossip::id::HostId;
 use gossip::stand_in::is_private;
 use serde::Serialize;
 
+use super::reconnect::reconnect_all;
 use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use crate::certificates::CA_KEY;
 use crate::cli::invite;
@@ -76,6 +77,7 @@ impl Report {
             PathCheckResult::Open { nearest } => nearest.filter(|_| self.has_joined),
             PathCheckResult::Narrow { host, mtu } => return self.start_over_with_mtu(&host, mtu),
         };
+        let has_reconnected = reconnect_all(&client, &self.config);
         let status: Status = client.get("/v1/status")?;
         let local = SocketAddr::new(self.config.underlay.address, self.config.gossip.listen.port());
         let (hosts, remote) = (status.hosts.values().sum(), self.config.is_remote());
@@ -87,7 +89,7 @@ impl Report {
             host: status.host,
             address,
             remote,
-            changed: self.has_changed,
+            changed: self.has_changed || has_reconnected,
             hosts,
             invitation,
         };

@@ -50,6 +50,10 @@ impl Engine {
         Engine { timeout, ..self }
     }
 
+    pub fn socket(&self) -> &Path {
+        &self.connections.socket
+    }
+
     /// Whether the runtime has responded on a connection that is still open.
     pub fn is_connected(&self) -> bool {
         self.connections.has_idle()
@@ -162,6 +166,22 @@ impl Engine {
         let filters = json!({ "network": [network] }).to_string();
         let path = format!("/containers/json?all=1&filters={}", segment(&filters));
         self.get(&path, "its containers").await
+    }
+
+    /// Puts a container, running or stopped, into a network, with what a user has chosen in these settings.
+    pub async fn connect(
+        &self,
+        network: &str,
+        container: &str,
+        settings: &EndpointSettings,
+    ) -> Result<(), Error> {
+        let path = format!("/networks/{}/connect", segment(network));
+        let chosen = json!({
+            "Aliases": settings.aliases, "IPAMConfig": settings.addresses,
+            "Links": settings.links, "DriverOpts": settings.driver_opts,
+        });
+        let request = json!({ "Container": container, "EndpointConfig": chosen });
+        self.send(Method::POST, &path, &request, "the container").await.map(drop)
     }
 
     /// Takes a container, running or stopped, out of a network. Also removes an endpoint that has outlived its container.

@@ -5,10 +5,11 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::host::model::RuntimeLabels;
+use crate::text::shell_word;
 
 /// Reads `null` as the default, because Go encodes empty maps and lists that way.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
@@ -52,6 +53,22 @@ impl Network {
     /// Its subnet, if the runtime knows it.
     pub fn subnet(&self) -> Option<ipnet::Ipv4Net> {
         self.ipam.config[0]["Subnet"].as_str()?.parse().ok()
+    }
+
+    /// The request that creates such a network.
+    pub fn creation_request(&self) -> Value {
+        let mut request = serde_json::json!({
+            "Name": self.name, "Driver": self.driver, "CheckDuplicate": true,
+            "Internal": self.internal, "Options": self.options, "Labels": self.labels,
+        });
+        // Only Docker's networks name their private network there.
+        if self.ipam.options.contains_key("network") {
+            let subnets: Vec<_> =
+                self.subnet().iter().map(|subnet| serde_json::json!({ "Subnet": subnet })).collect();
+            request["IPAM"] =
+                serde_json::json!({ "Driver": self.driver, "Options": self.ipam.options, "Config": subnets });
+        }
+        request
     }
 }
 
@@ -224,7 +241,7 @@ impl ContainerMount {
 }
 
 /// A container's settings for one network.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointSettings {
     /// The id of the network that the container was last in.
@@ -254,6 +271,25 @@ impl EndpointSettings {
     /// The container's names in this network.
     pub fn names(&self) -> &[String] {
         self.names.as_deref().unwrap_or(&self.aliases)
+    }
+
+    /// The value of `--ip`.
+    pub fn chosen_address(&self) -> Option<&str> {
+        self.addresses["IPv4Address"].as_str().filter(|address| !address.is_empty())
+    }
+
+    /// The options of `docker network connect` for the aliases and the address of the container with this name and id.
+    pub fn connect_options(&self, name: &str, id: &str) -> String {
+        let mut options = String::new();
+        for alias in &self.aliases {
+            if alias != name && Some(alias.as_str()) != id.get(..12) {
+                options += &format!("--alias {} ", shell_word(alias));
+            }
+        }
+        if let Some(address) = self.chosen_address() {
+            options += &format!("--ip {} ", shell_word(address));
+        }
+        options
     }
 }
 

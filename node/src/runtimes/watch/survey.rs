@@ -104,6 +104,7 @@ impl Survey {
                 .extend(options::of_network(network).iter().map(|text| ignored_option(&network.name, text)));
         }
         for surveyed in self.containers.values() {
+            findings.extend(self.without_network(&surveyed.container, here));
             for (network, private, settings) in self.endpoints(&surveyed.container) {
                 if !settings.network.is_empty() && settings.network != network.id {
                     findings.push(stranded(surveyed, &network.name, settings, here));
@@ -153,6 +154,24 @@ impl Survey {
             format!("run `{command}`"),
         );
         Some(finding.repaired_by(here, command))
+    }
+
+    /// A running container that has lost its only network. Before 0.8.0, `warren down` kept no record of those.
+    fn without_network(&self, container: &Container, here: &HostId) -> Option<Finding> {
+        if container.state.pid == 0 || !container.networks().is_empty() {
+            return None;
+        }
+        let (network, _) =
+            self.networks.iter().find(|(network, _)| network.name == container.host_config.network_mode)?;
+
+        let name = container.name();
+        let what = format!("container {name} was created in {}, but now has no network", network.name);
+        let command = format!("docker network connect {} {name}", shell_word(&network.name));
+        let condition = format!("{name} belongs there");
+        let fix = format!("if {condition}, run `{command}`, with its --alias and --ip if it had any");
+
+        let finding = Finding::warning("container-disconnected", name, what, fix).only_as_fallback();
+        Some(finding.repaired_by(here, command).only_if(condition))
     }
 
     /// A container's networks that warren drives.
@@ -249,11 +268,7 @@ fn stranded(surveyed: &Surveyed, network: &str, settings: &EndpointSettings, her
         return Finding::problem("container-stranded", Impact::Containers, name, what, fix);
     }
 
-    let aliases = chosen_aliases(&surveyed.container, &settings.aliases)
-        .map(|alias| format!("--alias {} ", shell_word(alias)));
-    let address = settings.addresses["IPv4Address"].as_str().filter(|address| !address.is_empty());
-    let options: String =
-        aliases.chain(address.map(|address| format!("--ip {} ", shell_word(address)))).collect();
+    let options = settings.connect_options(name, &surveyed.container.id);
     let network = shell_word(network);
     let command = format!(
         "docker network disconnect -f {network} {name} && docker network connect {options}{network} {name}"

@@ -1,0 +1,86 @@
+//! Reconnects the containers that `warren down` has disconnected from this region.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::api::NetworkDetail;
+use crate::certificates;
+use crate::cli::output;
+use crate::client::{Client, block_on};
+use crate::config::Config;
+use crate::error::{Error, ErrorKind};
+use crate::runtimes::disconnections::{Disconnection, region_cas};
+use crate::runtimes::docker::engine::Engine;
+
+/// How long a runtime may take for a request, and the agent to create its networks there.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns whether a container was reconnected. The others are left to `warren status`, and to the next `warren up`.
+pub(super) fn reconnect_all(client: &Client, config: &Config) -> bool {
+    let cas = region_cas(config);
+    let deadline = Instant::now() + TIMEOUT;
+    let mut has_changed = false;
+    for stored in Disconnection::load(config) {
+        if !stored.cas.iter().any(|ca| cas.contains(ca)) {
+            continue;
+        }
+
+        let Disconnection { container, network, .. } = &stored;
+        let result =
+            check_network(client, config, &stored).and_then(|()| block_on(reconnect(&stored, deadline))?);
+        match result {
+            Ok(true) => {
+                output::note(&format!("reconnected {container} to {network}"));
+                has_changed = true;
+            }
+            Ok(false) => {}
+            Err(error) => {
+                output::note(&format!(
+                    "cannot reconnect {container} to {network}: {error}; `warren up` tries again"
+                ));
+                continue;
+            }
+        }
+        stored.forget(config);
+    }
+    has_changed
+}
+
+/// Fails unless this host may use the network, and will have it.
+fn check_network(client: &Client, config: &Config, stored: &Disconnection) -> Result<(), Error> {
+    let network = &stored.private_network;
+    if !certificates::load(config)?.limit.allows(network.id(&config.region)) {
+        return Err(Error::permission_denied("this host is limited to other networks"));
+    }
+    // The first container in a user's own network creates the private one.
+    if stored.users_network.is_none() {
+        client.get::<NetworkDetail>(&format!("/v1/networks/{network}"))?;
+    }
+    Ok(())
+}
+
+/// Returns false if there is nothing left to do.
+async fn reconnect(stored: &Disconnection, deadline: Instant) -> Result<bool, Error> {
+    let runtime = Engine::passive(&stored.socket).within(TIMEOUT);
+    if stored.is_over(&runtime).await? {
+        return Ok(false);
+    }
+
+    let network = loop {
+        match runtime.network(&stored.network).await {
+            Err(error) if error.kind == ErrorKind::NotFound && Instant::now() < deadline => {}
+            found => break found?,
+        }
+        match &stored.users_network {
+            Some(request) => runtime.create_network(request).await?,
+            None => sleep(Duration::from_millis(100)).await,
+        }
+    };
+    if network.driver != stored.driver {
+        return Err(Error::conflict(format!("that network now has the driver {}", network.driver)));
+    }
+
+    runtime.connect(&stored.network, &stored.container_id, &stored.settings).await?;
+    Ok(true)
+}
