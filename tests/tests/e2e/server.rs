@@ -5,6 +5,7 @@ mod boot;
 mod habits;
 mod life;
 mod removal;
+mod returning;
 mod slowness;
 
 use std::path::PathBuf;

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use serde_json::json;
 use tests::breakage::Breakage;
 use tests::rack::{Firewall, Server};
 use tests::{Lab, Outcome, eventually, seconds, want};
@@ -41,6 +42,7 @@ fn down_leaves_docker_as_it_was_with_and_without_an_agent() {
                 assert!(down.ok().stderr.contains(&format!("disconnected {container}")), "{stop}: {down:?}");
             }
         }
+        server.run("rm -r /var/lib/warren-disconnected").ok();
         assert_eq!(footprint(&server), before, "{stop}");
         promptly(&server, "docker start stopped both").ok();
         promptly(&server, "docker rm -f web stopped").ok();
@@ -122,6 +124,7 @@ fn new_units_reach_a_host_of_make_install_and_make_uninstall_frees_docker() {
     assert_eq!(b.run("find /etc/systemd -name 'warren*'").stdout, "");
 }
 
+/// cilium 13152: the plugin stays in the CNI configuration.
 #[test]
 fn every_way_to_remove_warren_frees_the_runtimes_and_the_firewall() {
     const LIST: &str = "/etc/cni/net.d/10-cluster.conflist";
@@ -144,10 +147,10 @@ fn every_way_to_remove_warren_frees_the_runtimes_and_the_firewall() {
             let greeting = server.run("docker exec web sh -c 'sleep 1 | timeout 2 nc login 22'");
             want(greeting.stdout.contains("SSH-2"), greeting)
         });
-        server.write(
-            LIST,
-            r#"{"cniVersion": "1.0.0", "name": "cluster", "plugins": [{"type": "bridge"}, OWN]}"#,
-        );
+        let own = json!({ "type": "warren", "writtenBy": "the warren agent, which undoes changes" });
+        let list =
+            json!({ "cniVersion": "1.0.0", "name": "cluster", "plugins": [{ "type": "bridge" }, own] });
+        server.write(LIST, &list.to_string());
 
         server.run(remove).ok();
         server.run(&format!("grep bridge {LIST} && ! grep warren {LIST} && ! ls /run/warren/netns")).ok();

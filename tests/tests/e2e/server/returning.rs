@@ -1,0 +1,85 @@
+//! A host that returns after `warren down`.
+
+use tests::findings::repair_in_shell;
+use tests::rack::Server;
+use tests::{Lab, eventually, seconds, want};
+
+use super::{lone_host, previous_release, status_with, wait_until_healthy, with_binary};
+
+const ADD: &str = "warren hosts add root@192.0.2.2";
+
+#[track_caller]
+fn networks_of(server: &Server, container: &str) -> String {
+    let format = "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}} {{end}}";
+    server.run(&format!("docker inspect -f '{format}' {container}")).ok().stdout.trim().to_owned()
+}
+
+#[track_caller]
+fn wait_for_published_port(client: &Server) {
+    eventually(seconds(20), "the published port answers", || {
+        let page = client.run("timeout 3 busybox wget -qO- http://192.0.2.2:8080");
+        want(page.stdout == "Welcome\n", page)
+    });
+}
+
+/// moby 24322, compose 3498: aliases are lost. docker/cli 2909: a random port is not bound again.
+#[test]
+fn containers_return_with_their_aliases_addresses_and_ports() {
+    let lab = Lab::new("return");
+    let a = lone_host(&lab);
+    let mut b = with_binary(&lab, 2, None);
+    a.run("warren network create front --subnet 10.77.0.0/24 && docker network connect front web").ok();
+    a.run(ADD).ok();
+    b.serve("shop", "front --ip 10.77.0.50 --network-alias store -p 8080:80");
+    b.run("docker network create -d warren --ipam-driver warren -o network=private --ipam-opt network=private mine").ok();
+    b.run("docker create --name stopped --network mine --network-alias job web").ok();
+    b.serve("removed", "private");
+    b.serve("renamed", "private -p 80");
+
+    b.run("warren down --yes && docker rm -f removed && docker rename renamed other").ok();
+    b.serve("removed", "bridge");
+    assert!(a.run(ADD).ok().stderr.contains("reconnected shop to front"));
+    wait_for_published_port(&a);
+    b.run("busybox wget -qO- http://$(docker port other 80 | head -n 1)").ok();
+    b.run("docker restart shop && docker start stopped").ok();
+    for name in ["store", "10.77.0.50", "job", "other"] {
+        a.reaches("web", name);
+    }
+    wait_for_published_port(&a);
+    assert_eq!(networks_of(&b, "removed"), "bridge");
+    wait_until_healthy(&b);
+    assert!(!b.file("/var/lib/warren-disconnected").exists());
+
+    // After a reboot, with a limit, and with the address taken.
+    b.run("warren down --yes").ok();
+    b.shut_down();
+    b.boot();
+    a.serve("rival", "front --ip 10.77.0.50");
+    let notes = a.run(&format!("{ADD} --network front")).ok().stderr.clone();
+    assert!(
+        notes.contains("cannot reconnect shop") && notes.contains("limited to other networks"),
+        "{notes}"
+    );
+    assert_eq!(networks_of(&b, "other"), "");
+    status_with(&b, "disconnected container other from private");
+
+    a.run("docker rm -f rival").ok();
+    b.run("docker rm -f other && rm /var/lib/warren-disconnected/*-mine.json && warren up").ok();
+    a.reaches("web", "store");
+    wait_for_published_port(&a);
+    wait_until_healthy(&b);
+}
+
+#[test]
+fn containers_are_only_named_in_another_region_or_after_an_older_down() {
+    let lab = Lab::new("named");
+    let server = lone_host(&lab);
+    std::fs::copy(previous_release(), server.file("/root/previous")).unwrap();
+
+    for program in ["warren", "/root/previous"] {
+        server.run(&format!("{program} down --yes && warren up --region lab")).ok();
+        assert_eq!(networks_of(&server, "web"), "");
+        repair_in_shell("container-disconnected", seconds(30), |line| server.run(line));
+        server.reaches("web", "web.private.internal");
+    }
+}
