@@ -11,6 +11,7 @@ pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod orchestrators;
 pub(crate) mod paths;
+pub(crate) mod pending;
 pub(crate) mod program;
 pub(crate) mod progress;
 pub(crate) mod region_name;

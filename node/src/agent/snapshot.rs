@@ -66,6 +66,11 @@ pub struct AgentState {
 }
 
 impl AgentState {
+    /// Whether `warren down` has told this agent to leave the region when it stops.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.journal.host.removed_hosts.get(&self.here.host.node_id()) == Some(&self.generation)
+    }
+
     /// A snapshot of a host that has published nothing and serves no names.
     pub(super) fn of(local: &HostState) -> AgentState {
         AgentState {

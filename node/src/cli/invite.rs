@@ -69,7 +69,8 @@ pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode,
     if let Some(host) = &args.replace {
         let sets_limit = request.networks.is_some() || request.all_networks;
         let next_step = "print a token for its successor".to_owned();
-        Replacement { host, sets_limit, is_confirmed: args.yes, next_step }.make_way(client)?;
+        Replacement { host, sets_limit, makes_issuer: false, is_confirmed: args.yes, next_step }
+            .make_way(client)?;
         flags += &format!(" --host {host}");
     }
 

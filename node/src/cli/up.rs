@@ -25,6 +25,7 @@ use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
 use crate::setup::firewall::{self, Blockage, HostPort};
 use crate::setup::membership::Membership;
+use crate::setup::pending::PendingStep;
 use crate::setup::progress::Progress;
 
 /// The last note of a `warren up` that goes on as the agent.
@@ -78,7 +79,6 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     } else if args.choices.port.is_some() {
         check_gossip_port(&config, Membership::read(&config)?.agent_pid())?;
     }
-    let is_new_region = token.is_none() && !config.tls.ca.exists();
     let mut has_joined = host_key::complete(&config.tls)?;
     if args.open_firewall && args.choices.wait {
         // The inviting host's call has to get in. The region's VXLAN port is not known yet.
@@ -114,11 +114,12 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         installed => installed?,
     };
     let has_changed = settings.save()? || is_replaced || is_certified || has_moved || running.is_outdated();
+    let is_new_region = PendingStep::first_network(&config.state_dir).is_due();
     let mut report = Report {
         config: displacement::applied(config.clone()),
         has_joined: has_joined || args.joined,
         is_new_region,
-        has_changed: has_changed || has_opened_ports,
+        has_changed: has_changed || has_opened_ports || is_new_region,
         invites: !args.no_token,
         has_via: args.choices.via.is_some(),
         out,

@@ -94,7 +94,7 @@ pub(crate) fn follow(
                 () = tokio::time::sleep_until(next_check) => None,
             };
             let now = state.borrow_and_update().clone();
-            let wanted = WantedNetworks::of(&now, &config);
+            let wanted = WantedNetworks::of(&now);
             if reply.is_some() || wanted != applied || Instant::now() >= next_check {
                 let updates = runtimes
                     .iter()
@@ -123,11 +123,9 @@ pub(super) fn own_id(network: &Network) -> Option<NetworkId> {
 }
 
 impl WantedNetworks {
-    pub(super) fn of(
-        AgentState { view, journal, generation, here, .. }: &AgentState,
-        config: &Config,
-    ) -> WantedNetworks {
-        let is_leaving = journal.host.removed_hosts.get(&config.host.node_id()) == Some(generation);
+    pub(super) fn of(state: &AgentState) -> WantedNetworks {
+        let AgentState { view, journal, here, .. } = state;
+        let is_leaving = state.is_leaving();
         if is_leaving || !view.complete {
             return WantedNetworks { is_leaving, ..WantedNetworks::default() };
         }
@@ -229,14 +227,14 @@ impl ContainerRuntime {
 
         // `warren down` removes the user's networks too, but only on this host.
         let state = handle.snapshot();
-        if state.view.is_conclusive() && !WantedNetworks::of(&state, config).is_leaving {
+        if state.view.is_conclusive() && !state.is_leaving() {
             for network in before.by_user.difference(&present.by_user).copied() {
                 // This fails only while the agent stops.
                 _ = handle.change(move |local| remove_if_unused(local, network)).await;
             }
         }
 
-        let wanted = WantedNetworks::of(&handle.snapshot(), config);
+        let wanted = WantedNetworks::of(&handle.snapshot());
         self.update(&config.host, &networks, &wanted, removing).await
     }
 

@@ -9,6 +9,7 @@ use gossip::invitation::Token;
 use gossip::quic::bind_tcp;
 
 use super::config_document::ConfigDocument;
+use super::pending::PendingStep;
 use super::region_name;
 use crate::certificates::{self, ca_files};
 use crate::config::{Config, DEFAULT_PATH, FindAddress, Tls, seed};
@@ -267,6 +268,7 @@ pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<
         return Err(Error { hint: Some(hint.to_owned()), ..error });
     }
     if !ca.exists() {
+        PendingStep::first_network(dir).begin()?;
         ca_files::create_ca(dir, &config.region)?;
     }
     let issuer = ca_files::open_ca(dir)?;

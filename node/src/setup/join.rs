@@ -15,6 +15,7 @@ use super::choices::{Choices, check_vxlan_port, has_operators_certificate};
 use super::config_document::ConfigDocument;
 use super::host_key;
 use super::membership::Membership;
+use super::pending::PendingStep;
 use super::progress::Progress;
 use super::routes::{self, Obstacle};
 use super::systemd;
@@ -117,6 +118,7 @@ pub fn join(
         }
         forget_region(&config.state_dir).map_err(failed)?;
     }
+    PendingStep::first_network(&config.state_dir).end()?;
     // A later run takes a certificate as a sign that the settings are complete.
     settings.save()?;
     certificates::save(&config.tls.ca, &admission.cas)?;

@@ -4,6 +4,7 @@ mod boot;
 mod chaos;
 mod drift;
 mod input;
+mod interruptions;
 mod moving;
 mod power_cut;
 mod refusals_attach;

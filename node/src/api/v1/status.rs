@@ -70,7 +70,7 @@ pub struct Status {
     /// The only networks that this host may use; null if it has no limit.
     #[serde(default)]
     pub limit: Option<Vec<String>>,
-    /// Whether the configuration file has changed since the agent started.
+    /// Whether the configuration file has changed since the agent started, or `warren down` was interrupted.
     #[serde(default)]
     pub restart_needed: bool,
     /// The seeds of a remote host, if none of them answers. That does no harm while it reaches another relay.
@@ -238,7 +238,7 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         clock_doubted: state.clock == ClockStanding::Doubted,
         issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
         limit: state.here.limit.is_set().then(|| crate::host::limit::names(&state.here.limit, &state.view)),
-        restart_needed: api.config.changed_file().is_some(),
+        restart_needed: api.config.changed_file().is_some() || state.is_leaving(),
         silent_seeds: api.agent.paths.silent_seeds(&state),
         wireguard: api.wireguard.to_owned(),
         engine: api.metrics.engine().map(EngineProcess::from),

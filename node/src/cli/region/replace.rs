@@ -11,12 +11,15 @@ use crate::cli::output;
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::error::Error;
+use crate::setup::pending::PendingStep;
 
 /// What the user has asked for.
 pub struct Replacement<'a> {
     pub host: &'a HostId,
     /// Whether the command says which networks the new machine may use.
     pub sets_limit: bool,
+    /// Whether the command makes the new machine an issuer.
+    pub makes_issuer: bool,
     pub is_confirmed: bool,
     /// What the command does afterwards, such as "add root@192.0.2.1".
     pub next_step: String,
@@ -50,6 +53,14 @@ impl Replacement<'_> {
         let losing_trust = hosts_losing_trust(&trust, &after, &region.certificates(), gossip::unix_s());
         let has_dependents = losing_trust.iter().any(|other| other != host);
         self.confirm(has_dependents)?;
+
+        // After the next steps, the region no longer shows that the host was an issuer.
+        let new_issuer = PendingStep::new_issuer(&region.state_dir, host);
+        if self.makes_issuer {
+            new_issuer.begin()?;
+        } else {
+            new_issuer.end()?;
+        }
 
         client.delete_if_exists(&format!("/v1/hosts/{}?force=true", segment(host.as_str())))?;
         if has_dependents {
@@ -109,7 +120,9 @@ fn is_revoked(region: &RegionDetail, host: &HostId) -> bool {
 
 /// Whether a lost host could issue certificates, and this host can give that right to its successor.
 pub fn passes_on_issuing(region: &RegionDetail, host: &HostId) -> Result<bool, Error> {
-    Ok(region.issuing.contains(host) && SigningArgs::default().ca(region, &region.trust()?).is_ok())
+    let has_issued =
+        region.issuing.contains(host) || PendingStep::new_issuer(&region.state_dir, host).is_due();
+    Ok(has_issued && SigningArgs::default().ca(region, &region.trust()?).is_ok())
 }
 
 /// Lets the successor issue certificates.
@@ -117,5 +130,6 @@ pub fn make_issuer(client: &Client, host: &HostId) -> Result<(), Error> {
     let region: RegionDetail = client.get("/v1/region")?;
     let trust = region.trust()?;
     let ca = SigningArgs::default().ca(&region, &trust)?;
-    publish(client, &add_issuer(&trust, &ca, host, region.key(host)?, valid_for(CA_LIFETIME))?).map(drop)
+    publish(client, &add_issuer(&trust, &ca, host, region.key(host)?, valid_for(CA_LIFETIME))?)?;
+    PendingStep::new_issuer(&region.state_dir, host).end()
 }

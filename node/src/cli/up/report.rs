@@ -22,6 +22,7 @@ use crate::error::{Error, ErrorKind};
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::paths::{self, PathCheckResult};
 use crate::setup::pause;
+use crate::setup::pending::PendingStep;
 use crate::setup::progress::Progress;
 use crate::text::count;
 
@@ -72,6 +73,7 @@ impl Report {
         wait_until_ready(&client, &self.config, progress)?;
         if self.is_new_region {
             client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
+            PendingStep::first_network(&self.config.state_dir).end()?;
         }
         let nearest = match paths::check(&client, &self.config, self.has_joined, progress)? {
             PathCheckResult::Open { nearest } => nearest.filter(|_| self.has_joined),

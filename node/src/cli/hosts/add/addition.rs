@@ -20,6 +20,7 @@ use crate::error::{Error, ErrorCode};
 use crate::setup::delivery::{Delivery, UP_WITHOUT_SYSTEMD, inspect};
 use crate::setup::firewall::HostPort;
 use crate::setup::pause;
+use crate::setup::pending::PendingStep;
 use crate::setup::program::LOG;
 use crate::setup::ssh::{Shell, ShellOutput, SshTarget, quote, script_command};
 
@@ -56,14 +57,22 @@ impl Addition<'_> {
         }
         // It is the host itself, or an earlier run has added it.
         if is_ours {
-            return Ok(None);
+            let is_limited = limit.or(self.delivery.machine.limit.as_ref()).is_some_and(Limit::is_set);
+            let issues = !is_limited && PendingStep::new_issuer(&region.state_dir, host).is_due();
+            return Ok(issues.then(|| host.clone()));
         }
 
         let issues = !limit.is_some_and(Limit::is_set) && replace::passes_on_issuing(region, host)?;
         let role = if issues { "an issuer" } else { "a host" };
         let next_step = format!("add {machine} as {role} of that name");
-        Replacement { host, sets_limit: limit.is_some(), is_confirmed: self.args.yes, next_step }
-            .make_way(self.client)?;
+        Replacement {
+            host,
+            sets_limit: limit.is_some(),
+            makes_issuer: issues,
+            is_confirmed: self.args.yes,
+            next_step,
+        }
+        .make_way(self.client)?;
         Ok(issues.then(|| host.clone()))
     }
 

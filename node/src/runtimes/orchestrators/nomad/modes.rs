@@ -29,7 +29,7 @@ pub(super) async fn keep(api: &ApiState) {
     let mut reloads = NomadReloads::default();
 
     loop {
-        let wanted = WantedNetworks::of(&api.state.borrow(), &api.config);
+        let wanted = WantedNetworks::of(&api.state.borrow());
         let config = api.config.clone();
         let Ok((has_changed, mut findings)) = spawn_blocking(move || write(&config, &wanted)).await else {
             return;

@@ -31,6 +31,8 @@ fn one_command_replaces_the_first_host() {
 
     b.run(&format!("umask 077; echo '{backup}' >/var/lib/warren/ca.key")).ok();
     b.warren(command).refused(6, &["remove the lost host-a, revoke its key", "as an issuer", "--yes"]);
+    // This run fails after it has removed the lost host.
+    b.warren(&format!("{command} --yes --via 192.0.2.99")).refused(7, &[]);
     for _ in 0..2 {
         b.warren(&format!("{command} --yes")).ok();
     }
