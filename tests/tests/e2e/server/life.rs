@@ -17,10 +17,10 @@ use tests::findings::repair_in_shell;
 use tests::rack::{Firewall, Server};
 use tests::seeds::seeds;
 use tests::wait::timed;
-use tests::{Lab, eventually, process, seconds, want};
+use tests::{Lab, Outcome, eventually, process, seconds, want};
 
 use super::{
-    assert_cause_is_shown, follow, footprint, join, previous_release, promptly, running, status_with,
+    assert_cause_is_shown, footprint, join, previous_release, promptly, running, status_with,
     wait_until_healthy, with_binary,
 };
 
@@ -41,8 +41,39 @@ enum Step {
     BreakAndReboot(Breakage),
     Repair,
     Upgrade,
-    Down,
-    Up,
+    /// A reboot at which the engine needs this many seconds to start.
+    SlowBoot(u32),
+    Down(FirstRun),
+    Up(FirstRun),
+    /// Like `Up`, over SSH.
+    Add(FirstRun),
+}
+
+/// What happens to a command before it is run to its end.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum FirstRun {
+    Completes,
+    IsKilledAfter(Duration),
+}
+
+impl FirstRun {
+    fn choose(random: &mut StdRng) -> FirstRun {
+        if random.random_bool(0.3) {
+            return FirstRun::Completes;
+        }
+        FirstRun::IsKilledAfter(Duration::from_millis(random.random_range(50..2500)))
+    }
+
+    /// Returns the outcome of the last run.
+    fn run(self, server: &Server, line: &str) -> Outcome {
+        if let FirstRun::IsKilledAfter(time) = self {
+            let first = server.run(&format!("timeout -s KILL {} {line}; exit $?", time.as_secs_f32()));
+            if first.code != 137 {
+                return first;
+            }
+        }
+        server.run(line)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -61,8 +92,6 @@ struct Life {
     control: Server,
     firewall: Option<Firewall>,
     condition: Condition,
-    /// What the last `warren down` has printed.
-    down_notes: String,
 }
 
 impl Life {
@@ -81,7 +110,6 @@ impl Life {
             control: Server::rent(lab, 3, firewall),
             firewall,
             condition: Condition::Working,
-            down_notes: String::new(),
         };
         life.on_both(|server| {
             server.write("/etc/docker/daemon.json", &format!(r#"{{"live-restore": {has_live_restore}}}"#));
@@ -121,16 +149,18 @@ impl Life {
 
     fn choose(&self, random: &mut StdRng) -> Step {
         let breakage = *Breakage::ALL.choose(random).unwrap();
+        let first_run = FirstRun::choose(random);
         let mut steps = vec![Step::Reboot, Step::PowerCut, Step::BootWithoutNetwork, Step::RestartDocker];
         if self.firewall.is_some() {
             steps.push(Step::RestartFirewall);
         }
         match self.condition {
             Condition::Working => {
-                steps.extend([Step::Break(breakage), Step::BreakAndReboot(breakage), Step::Down])
+                steps.extend([Step::Break(breakage), Step::BreakAndReboot(breakage), Step::Down(first_run)]);
+                steps.push(Step::SlowBoot(random.random_range(6..15)));
             }
             Condition::Broken(_) => steps.extend([Step::Repair; 4]),
-            Condition::Down => steps.extend([Step::Up; 4]),
+            Condition::Down => steps.extend([Step::Up(first_run), Step::Add(first_run)].repeat(2)),
         }
         *steps.choose(random).unwrap()
     }
@@ -195,18 +225,28 @@ impl Life {
                 self.peer.run("warren hosts add admin@192.0.2.2 --open-firewall").ok();
                 self.store_forwards();
             }
-            Step::Down => {
-                let down = self.server.run("warren down --yes");
-                assert_eq!(down.ok().stdout, "host-b has left region lab.\n");
+            Step::SlowBoot(delay_s) => {
+                self.server.delay_engine(delay_s);
+                self.apply(Step::Reboot);
+                self.server.delay_engine(0);
+            }
+            Step::Down(first_run) => {
+                let down = first_run.run(&self.server, "warren down --yes");
+                if first_run == FirstRun::Completes {
+                    assert_eq!(down.ok().stdout, "host-b has left region lab.\n");
+                }
+                assert!(!self.server.file("/var/lib/warren").exists(), "{down:?}");
                 assert_eq!(self.server.run("pgrep -af '^warren serve-forward'").stdout, "");
-                self.down_notes = down.stderr;
                 self.condition = Condition::Down;
             }
-            Step::Up => {
-                join(&self.peer, &self.server, "--open-firewall");
-                follow(&self.server, &self.down_notes, "disconnected web");
-                follow(&self.server, &self.down_notes, "disconnected both");
-                self.server.run("docker start web").ok();
+            Step::Up(first_run) => {
+                let token = self.peer.run("warren invite").token().to_owned();
+                first_run.run(&self.server, &format!("warren up --open-firewall {token}")).ok();
+                self.store_forwards();
+                self.condition = Condition::Working;
+            }
+            Step::Add(first_run) => {
+                first_run.run(&self.peer, "warren hosts add admin@192.0.2.2 --open-firewall").ok();
                 self.store_forwards();
                 self.condition = Condition::Working;
             }
