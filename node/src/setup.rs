@@ -20,6 +20,7 @@ pub(crate) mod routes;
 pub(crate) mod runtimes;
 pub(crate) mod ssh;
 pub(crate) mod systemd;
+pub(crate) mod turn;
 mod units;
 pub(crate) mod via;
 

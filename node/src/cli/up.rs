@@ -15,7 +15,7 @@ use crate::daemon::process;
 use crate::error::Error;
 use crate::region::{address, displacement};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::{host_key, join, orchestrators, program, runtimes, systemd, via};
+use crate::setup::{host_key, join, orchestrators, program, runtimes, systemd, turn, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
@@ -59,6 +59,7 @@ pub struct UpArgs {
 pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     require_root()?;
     let token = args.choices.token.as_deref().map(join::read_token).transpose()?;
+    let turn = turn::wait(&mut Progress::new(output::note));
     let mut progress = Progress::new(output::note);
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
     let mut config = choose(&args.choices, token.as_ref(), &mut settings)?;
@@ -132,6 +133,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         if has_changed || !is_agent_running(&config) {
             running.stop(&config, &mut progress)?;
             report.has_changed = true;
+            drop(turn);
             return run_in_foreground(config, report, progress);
         }
     }
