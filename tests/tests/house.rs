@@ -119,7 +119,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/runtimes/orchestrators/nomad/outside.rs",
                 "node/src/runtimes/podman.rs",
             ],
-            "process::Command",
+            "Command::new",
         ),
         (&["gossip", "resolver"], &[], "fs::write"),
     ];
@@ -306,6 +306,20 @@ fn test_code() -> String {
     code
 }
 
+/// Test code without the statements that say that something is absent.
+fn without_denials(code: &str) -> String {
+    let denials = ["no_finding", "assert!(!", "want(!", "assert_ne!", "!=", "is_none()", ".all("];
+    let code: String = code.split_whitespace().collect();
+    code.split(';').filter(|statement| !denials.iter().any(|denial| statement.contains(denial))).collect()
+}
+
+#[test]
+fn a_finding_that_must_be_absent_does_not_count_as_tested() {
+    let code =
+        "for code in [A] { wait_for_no_finding(code); assert!(\n!text.contains(B)); wait_for_finding(C);";
+    assert_eq!(without_denials(code), "wait_for_finding(C)");
+}
+
 #[test]
 fn the_code_of_each_finding_occurs_in_a_test() {
     let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
@@ -314,7 +328,7 @@ fn the_code_of_each_finding_occurs_in_a_test() {
     assert!(codes.len() > 50, "{codes:?}");
 
     // `warren status` prints a code in brackets.
-    let tests = test_code();
+    let tests = without_denials(&test_code());
     codes.retain(|code| !tests.contains(&format!("\"{code}\"")) && !tests.contains(&format!("[{code}]")));
     assert!(codes.is_empty(), "no test looks for these findings: {codes:?}");
 }

@@ -75,6 +75,7 @@ fn losing_the_only_issuer_is_the_first_problem() {
     let backup = a.run("cat /var/lib/warren/ca.key").stdout;
     lose_host(&a, "host-a", &b);
     first_step(&b, "problem: no host can issue certificates");
+    assert!(b.warren("status").stdout.contains("[issuer-missing]"));
     b.run("systemctl restart warren").ok();
     first_step(&b, "Copy the backup of ca.key to /var/lib/warren");
 
