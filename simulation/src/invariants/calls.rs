@@ -63,10 +63,28 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
 /// coordinator, where it would otherwise be refused.
 fn last_attempt(cluster: &Cluster, attach: &AttachResult, joined: Instant) -> Instant {
     let has_restarted = cluster.hosts[attach.host].starts.len() > 1;
-    if has_restarted {
+    if has_restarted && may_lack_coordinator(cluster, attach) {
         return attach.began.max(joined + STARTUP_PERIODS * cluster.timings.stabilization);
     }
     attach.began.max(joined)
+}
+
+/// Whether another host, which may coordinate what the attach needs, was down or out of reach during the attach, or so
+/// shortly before it that it cannot grant yet.
+fn may_lack_coordinator(cluster: &Cluster, attach: &AttachResult) -> bool {
+    let stabilization = cluster.timings.stabilization;
+    if !cluster.conditions.are_normal()
+        || cluster.conditions.last_change().is_some_and(|at| at + stabilization >= attach.began)
+    {
+        return true;
+    }
+
+    let mut others = cluster
+        .hosts
+        .iter()
+        .enumerate()
+        .filter(|(index, host)| *index != attach.host && !host.is_forgotten());
+    others.any(|(_, host)| host.joined.is_none_or(|joined| joined + stabilization >= attach.began))
 }
 
 fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {

@@ -90,14 +90,22 @@ fn connections_wait_while_the_only_container_is_recreated_or_the_agent_restarts(
     assert!(old.drain_and_stop().stderr.contains("api has no other container in shop"));
     let new = Replica::start(&files, ServerKind::Plain, b, "new", ALWAYS);
     wait_until_listening(client.netns(), api);
+    let recreation = load.stop();
+
+    let load = Load::start(client.netns(), api, 20, false);
     // The client's agent misses a start, and comes back with a stored view that may be seconds old.
     a.kill_agent();
     let _last = Replica::start(&files, ServerKind::Plain, b, "last", ALWAYS);
     a.restart_agent();
     [a, b].iter().for_each(|host| host.wait_hosts(2));
     new.drain_and_stop();
-    let report = load.stop();
-    assert!(report.sent > 0 && report.failed.is_empty(), "{:?}", report.failed);
+    let restart = load.stop();
+
+    // A client tries again after 1, 3 and 7 s. The server needs 2 s to start, and a restart may cost one attempt.
+    for (report, longest_wait) in [(recreation, seconds(8)), (restart, seconds(2))] {
+        assert!(report.sent > 0 && report.failed.is_empty(), "{:?}", report.failed);
+        assert!(report.took.iter().all(|took| *took < patience(longest_wait)), "{:?}", report.took);
+    }
 }
 
 /// Starts a drain, and checks that it has not returned when `meanwhile` runs.
