@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, ScopedJoinHandle};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, SockRef, Socket, Type};
@@ -24,6 +24,8 @@ pub struct LoadReport {
     pub sent: usize,
     /// When each failed request ended, and its error.
     pub failed: Vec<String>,
+    /// When each of those ended whose server had accepted the connection, and then closed or reset it.
+    pub broken: Vec<SystemTime>,
     /// How long each request took.
     pub took: Vec<Duration>,
 }
@@ -48,8 +50,7 @@ impl Load {
                 let mut kept = lock(&pool).pop();
                 let (result, took) = timed(|| request(to, &mut kept, keep_alive));
                 lock(&pool).extend(kept);
-                lock(&report)
-                    .add(result.map_err(|error| format!("after {:.1?}: {error}", clock() - started)), took);
+                lock(&report).add(result, clock() - started, took);
             };
             std::thread::scope(|scope| {
                 let mut open = Vec::new();
@@ -73,9 +74,17 @@ impl Load {
 }
 
 impl LoadReport {
-    fn add(&mut self, result: Result<(), String>, took: Duration) {
+    fn add(&mut self, result: io::Result<()>, ended: Duration, took: Duration) {
         self.sent += 1;
-        self.failed.extend(result.err());
+        if let Err(error) = result {
+            self.failed.push(format!("after {ended:.1?}: {error}"));
+            if matches!(
+                error.kind(),
+                io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe
+            ) {
+                self.broken.push(SystemTime::now());
+            }
+        }
         self.took.push(took);
     }
 }

@@ -1,5 +1,7 @@
 //! A server and two clients.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use tests::wait::pause;
 use tests::{Lab, guide, seconds};
 
@@ -91,12 +93,34 @@ fn deploys_lose_no_request() {
         c.sh("nomad node drain -enable -self -yes");
         a.serves("api", 3);
     });
-    // Nomad gives no notice of this, so a connection that nginx accepts as it exits can fail the test.
-    loses_nothing("restart", (a.load(), None), || {
-        a.sh(&format!("nomad alloc restart {}", allocation(b)));
-        pause(seconds(5));
-        a.serves("api", 3);
-    });
+    restart_breaks_only_accepted_connections(a, b);
+}
+
+/// Nomad gives no notice of a restart, so the connections that nginx has accepted as it exits break, as on a bridge.
+fn restart_breaks_only_accepted_connections(server: &Node, client: &Node) {
+    let load = server.load();
+    let since = client.sh("date +%s.%N");
+    server.sh(&format!("nomad alloc restart {}", allocation(client)));
+    pause(seconds(5));
+    server.serves("api", 3);
+    let report = load.stop();
+
+    let events = format!(
+        "docker events --since {since} --until 0s -f event=kill -f event=die --format '{{{{.TimeNano}}}}'"
+    );
+    let times: Vec<_> =
+        client.sh(&events).lines().map(|ns| UNIX_EPOCH + Duration::from_nanos(ns.parse().unwrap())).collect();
+    // Docker notes a signal after it has sent it.
+    let exit = times[0] - seconds(1) / 4..times[times.len() - 1];
+
+    let at_exit = report.broken.iter().filter(|time| exit.contains(*time)).count();
+    eprintln!("restart: {at_exit} of {} connections broke as the server exited", report.sent);
+    assert!(
+        report.failed.len() == at_exit && report.sent > 100,
+        "{:?} at {:?}, {exit:?}",
+        report.failed,
+        report.broken
+    );
 }
 
 #[test]
