@@ -14,7 +14,7 @@ SOURCE_HASH = $(shell git ls-files -z --cached --others --exclude-standard | sor
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack e2e-server server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -36,7 +36,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	@.ci/steps --record target/passed-$(SOURCE_HASH) \
 	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0,0.6.0} \
-	  'make e2e-'{podman-network,newest-docker,stack,server} 'make e2e-orchestrators PART='{1..6}/6 \
+	  'make e2e-'{podman-network,newest-docker,stack,server,stock} 'make e2e-orchestrators PART='{1..6}/6 \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; .ci/skips; exit $$code
@@ -88,6 +88,11 @@ e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; nee
 	@.ci/server-root >/dev/null
 	@echo "To repeat the server's life of this commit: make server-life SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED)"
 	previous=$$(.ci/release) && WARREN_PREVIOUS_BIN=$$previous WARREN_SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED) THREADS=$(or $(THREADS),2) $(TESTS) server
+
+e2e-stock: ## the README, five guides and a reboot on a Debian 13 server with its own kernel, in QEMU; needs root
+	@.ci/deps kernel && .ci/deps stack
+	@.ci/stock-disk >/dev/null
+	@VERBOSE=1 TEST_TIMEOUT_S=1800 $(TESTS) stock
 
 # Many seeds take longer than .ci/schedule allows one test.
 year: ## a year of absences, wrong clocks and replaced hosts; needs root: make year SEEDS=1..50

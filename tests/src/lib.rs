@@ -45,6 +45,7 @@ pub mod site;
 pub mod sniffer;
 pub mod ssh;
 pub mod stage;
+pub mod stock;
 pub mod topology;
 pub mod traffic;
 pub mod wait;

@@ -5,5 +5,6 @@ mod package;
 mod programs;
 pub mod quick_start;
 mod releases;
+mod stock;
 mod units;
 mod upgrade;

@@ -25,7 +25,7 @@ docker import -c 'ENV PATH=/bin' -c 'CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]' 
 docker import -c 'ENTRYPOINT [\"/usr/bin/curl\"]' /root/curl/image.tar curlimages/curl";
 
 /// Imports stand-ins for the other images in the guides. Each listens on the same port as the real image.
-const GUIDE_IMAGES: &str = r#"
+pub const GUIDE_IMAGES: &str = r#"
 for image in nginx:alpine=80 postgres=5432 redis=6379; do
   docker import -c 'ENV PATH=/bin' -c "CMD trap exit TERM; httpd -f -h /www -p ${image#*=} & wait" \
     /root/nginx/image.tar ${image%=*}
@@ -33,7 +33,7 @@ done"#;
 
 /// Starts a machine with Docker and warren, but no warren configuration or services. It has the package in
 /// `WARREN_PACKAGE`, or else only the binary.
-fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
+pub fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
     let prepare = |upper: &Path| {
         let [nginx, curl] = ["root/nginx", "root/curl"].map(|dir| upper.join(dir));
         image_of(&nginx, &[], |root| {
