@@ -51,7 +51,7 @@ check: ## formatting, lints, licences
 unit: ## unit tests of every crate
 	@$(TESTS) unit
 
-e2e: ## hosts and containers as network namespaces, with real agents and packets: make e2e [MATCH=::docker::]
+e2e: ## hosts and containers as network namespaces, with real agents and packets: make e2e [MATCH=::docker::] [ON_KERNEL=1]
 	@$(TESTS) e2e
 
 e2e-slow: ## the tests in tests/lists/slow [PART=1/4]
