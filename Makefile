@@ -8,7 +8,8 @@ BUILD := $(CARGO) build --workspace
 TESTS := CARGO="$(CARGO)" .ci/tests
 RELEASE ?= $(lastword $(file <tests/releases/list))
 RELEASE_ID = $(subst .,_,$(RELEASE))
-COMMIT_SEED = $(shell echo $$((0x$$(git rev-parse HEAD | cut -c1-7))))
+# Amending a commit must not draw another seed.
+COMMIT_SEED = $(shell echo $$((0x$$(.ci/base | cut -c1-7))))
 # Changes with every edit of a file that git does not ignore.
 SOURCE_HASH = $(shell git ls-files -z --cached --others --exclude-standard | sort -z | xargs -0 sha256sum 2>&1 | sha256sum | cut -c1-12)
 MAKEFLAGS += --no-print-directory
@@ -37,13 +38,14 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0,0.6.0} \
 	  'make e2e-'{podman-network,newest-docker,stack,server,stock} 'make e2e-orchestrators PART='{1..6}/6 \
+	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make '{e2e-stack,e2e-server,upgrade-check}' ON_KERNEL=1' \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; .ci/skips; exit $$code
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed} node/dist/{all,check-memory,fallback,static} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
+	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	CARGO="$(CARGO)" .ci/deny check --hide-inclusion-graph --allow duplicate licenses bans sources
@@ -58,8 +60,8 @@ e2e-slow: ## the tests in tests/lists/slow [PART=1/4]
 	@.ci/deps test
 	@$(TESTS) slow
 
-share: ## the tests that CI runs in turns, as a commit chooses them: make share [COMMIT=7405e6e0]
-	@.ci/share $(COMMIT)
+share: ## the long tests of the areas that have changed: make share [BASE=7405e6e0] [MINUTES=60]
+	@.ci/share
 
 differential: ## random Docker commands on a bridge and on warren: make differential SEEDS=1..200 [DOCKER=newest]
 	@.ci/deps test
@@ -152,7 +154,7 @@ monitoring: ## test the status page in Chromium and Orca, and autoscaling with P
 	$(CARGO) test --workspace --test e2e -- ::page:: ::autoscaling:: --ignored --test-threads=1 --nocapture
 
 sim-slow: ## 10 seeds that derive from the commit, and those that once failed
-	@commit=$$(git rev-parse HEAD) && first=$$((16#$${commit:0:7} * 100)) && seeds=$$first..$$((first + 9)) \
+	@commit=$$(.ci/base) && first=$$((16#$${commit:0:7} * 100)) && seeds=$$first..$$((first + 9)) \
 	 && echo "To repeat the seeds of commit $${commit:0:8}: make sim HOSTS=8 SEEDS=$$seeds" && $(MAKE) sim HOSTS=8 SEEDS=$$seeds
 	$(CARGO) test --workspace --test scenarios -- --ignored
 
