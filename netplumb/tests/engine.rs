@@ -173,6 +173,8 @@ fn messages_from_another_address_do_not_change_the_endpoint() {
     b.bind.sh(&format!("ip link add eth1 type veth peer name eth0 netns {}", attacker.tid()));
     b.bind.sh("ip addr add 198.51.100.1/24 dev eth1 && ip link set eth1 up");
     attacker.sh("ip addr add 198.51.100.7/24 dev eth0 && ip link set eth0 up");
+    // Most distributions turn on rp_filter, which drops packets from an address without a route.
+    attacker.sh("ip route add 192.0.2.0/24 via 198.51.100.1");
     b.bind.sh("sysctl -qw net.ipv4.ip_forward=1");
     a.bind.sh("ip route add 198.51.100.0/24 via 192.0.2.2");
     let via: SocketAddrV4 = "198.51.100.7:51820".parse().unwrap();
