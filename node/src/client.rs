@@ -19,6 +19,8 @@ use crate::members::attach::{AttachOptions, AttachResponse};
 
 /// How long a request may take. Every timeout inside the agent is shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for an attach.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long an interrupted request waits for a new agent to listen. The agent may have been stopped for good.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTART_POLL: Duration = Duration::from_millis(100);
@@ -98,7 +100,7 @@ impl Client {
         options: &AttachOptions,
     ) -> Result<AttachResponse, Error> {
         let path = member_path(network, name);
-        match self.put(&path, options) {
+        match self.clone().within(ATTACH_TIMEOUT).put(&path, options) {
             // During an upgrade, runtimes call the new binary while the previous release's agent still runs.
             Err(error) if error.kind == ErrorKind::Invalid && error.message.contains("unknown field") => {
                 let (container_id, stable_name, aliases, warnings, balance) = Default::default();

@@ -139,6 +139,12 @@ impl<K: Kernel> Members<K> {
         drain::undo(&self.handle, containers).await
     }
 
+    /// Holds back all builds, as a slow kernel does, until the result is dropped.
+    #[cfg(test)]
+    pub(crate) async fn pause_builds(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.builds.pause.lock().await
+    }
+
     /// Cancels the attaches of a container that are in progress, and waits until they have ended.
     pub async fn cancel_attaches(&self, network: NetworkId, container: &str) {
         self.pending.cancel(network, container).await;

@@ -69,6 +69,19 @@ async fn every_way_to_attach_enforces_the_same_limits() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_attach_waits_for_a_slow_kernel() {
+    let kernel = kernel(1);
+    let agent = agent(&MemoryNetwork::new(), 1, &kernel, MemoryStore::default(), gossip::unix_ns).await;
+    let pause = agent.members.pause_builds().await;
+    let attach = tokio::spawn(agent.members.clone().attach(call(&kernel, NetworkId::random(), "c1")));
+
+    tokio::time::sleep(Duration::from_secs(90)).await;
+    assert!(!attach.is_finished());
+    drop(pause);
+    attach.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_disk_undoes_only_the_creation_of_a_new_network() {
     let store = MemoryStore::default();
     let agent = agent(&MemoryNetwork::new(), 1, &kernel(1), store.clone(), gossip::unix_ns).await;

@@ -23,6 +23,9 @@ use crate::host::HostState;
 use crate::host::model::{Entry, ItemId};
 use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_rounds_until};
 
+/// Time limit for building a member in the kernel. It is long, because a booting machine can be very slow, and Docker and
+/// Podman never repeat a start that has failed.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long an attach waits for a container of the same name to exit. During a restart, the old container may still be
 /// exiting while the new one starts.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,7 +90,7 @@ impl<K: Kernel> Members<K> {
         };
         let timeout = options.wait_ms.map_or(CONFIRMATION_TIMEOUT, Duration::from_millis);
         let propagation = tokio::select! {
-            propagation = self.build_and_confirm(&entry, timeout, deadline) => propagation?,
+            propagation = self.build_and_confirm(&entry, timeout) => propagation?,
             // After a cancellation, `pending.check()` below returns the error.
             _ = pending.cancelled() => Propagation::default(),
         };
@@ -205,11 +208,10 @@ impl<K: Kernel> Members<K> {
         &self,
         entry: &Entry,
         timeout: Duration,
-        deadline: Instant,
     ) -> Result<Propagation, Error> {
         let built = async {
             self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await?;
-            self.builds.build(&entry.member, deadline).await
+            self.builds.build(&entry.member, Instant::now() + BUILD_TIMEOUT).await
         };
         let hosts = live_hosts_in(&self.handle, entry.network);
         let (built, propagation) =

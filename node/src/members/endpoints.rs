@@ -24,8 +24,6 @@ use crate::networks::allocate::{ATTACH_TIMEOUT, run_rounds};
 
 /// The host's own namespace.
 const HOST_NETNS: &str = "/proc/self/ns/net";
-/// Time limit for building an interface. It is long, because Docker waits, but never repeats a start that has failed.
-const BIND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval for checking whether the runtime has moved the interface.
 const SANDBOX_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to poll at `SANDBOX_INTERVAL`. After that, the agent checks once per tick.
@@ -55,7 +53,6 @@ impl<K: Kernel> Members<K> {
     /// Binds a reserved address to a container. When this returns, the member's interface is in the host's namespace,
     /// under the name in the entry.
     pub async fn bind_endpoint(&self, binding: EndpointBinding) -> Result<(Entry, Propagation), Error> {
-        let deadline = Instant::now() + BIND_TIMEOUT;
         let bound = match self.bind_once(&binding).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
                 // Reserve the address again, because the reservation was lost when the agent restarted.
@@ -69,7 +66,7 @@ impl<K: Kernel> Members<K> {
             bound => bound,
         };
         let entry = bound?;
-        let propagation = self.build_and_confirm(&entry, CONFIRMATION_TIMEOUT, deadline).await?;
+        let propagation = self.build_and_confirm(&entry, CONFIRMATION_TIMEOUT).await?;
         // The namespace already exists if the container is running. Since Docker 28, it also exists for a new
         // container.
         self.check_sandbox(&entry).await;

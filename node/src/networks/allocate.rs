@@ -18,7 +18,7 @@ use crate::host::allocation::{AllocationRequest, AllocationResponse, Attempt, Ne
 use crate::host::model::Entry;
 use crate::host::{HostState, limit};
 
-/// Time limit for an allocation that a caller waits for, and for the attach around it.
+/// Time limit for an allocation that a caller waits for.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time until the next round when this host is not ready yet.
 pub(crate) const RETRY: Duration = Duration::from_millis(20);

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::error::Error;
 use crate::host::model::Forward;
 
-/// Longer than the limits of an attach and of a check of the target together, and shorter than that of a command.
+/// As long as the time limit of a command allows, because the attach may wait for a slow disk or kernel.
 const START_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// A forward that runs.
