@@ -40,6 +40,9 @@ pub struct Disconnection {
     pub private_network: IdOrName<NetworkId>,
     /// The request that creates the runtime's network, unless the agent does that.
     pub users_network: Option<Value>,
+    /// Whether the container was created with the network's id, as Compose 2.26 does. Docker 26 connects it to no network
+    /// once that id is gone.
+    pub needs_network_id: bool,
     pub settings: EndpointSettings,
 }
 
@@ -105,12 +108,18 @@ impl Disconnection {
 
     fn finding(&self, config: &Config) -> Finding {
         let Disconnection { tool, container, network, .. } = self;
+        let what = format!("`warren down` has disconnected container {container} from {network}");
+        if self.needs_network_id {
+            let fix = "It refers to that network by an id that is gone, so remove it and create it again. With Compose, run \
+                       `docker compose up -d --force-recreate`";
+            return Finding::warning("container-disconnected", container, what, fix);
+        }
+
         let options = self.settings.connect_options(container, &self.container_id);
         let command =
             format!("{tool} network connect {options}{} {:.12}", shell_word(network), self.container_id);
         let condition = format!("{container} belongs in the network {network} that this host has now");
 
-        let what = format!("`warren down` has disconnected container {container} from {network}");
         let fix = format!(
             "if {condition}, run `{command}`; otherwise remove the container, or the file {}",
             self.path(config).display()

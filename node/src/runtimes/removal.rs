@@ -181,6 +181,7 @@ async fn describe(
     name: &str,
 ) -> Option<Disconnection> {
     let container = runtime.engine.container(name).await.ok()?;
+    let mode = &container.host_config.network_mode;
     Some(Disconnection {
         cas: region_cas(config),
         tool: runtime.tool().to_owned(),
@@ -191,6 +192,7 @@ async fn describe(
         driver: network.driver.clone(),
         private_network: runtime.private_network(network)?,
         users_network: own_id(network).is_none().then(|| network.creation_request()),
+        needs_network_id: !mode.is_empty() && *mode != network.name && network.id.starts_with(mode),
         settings: container.settings(&network.name)?.clone(),
     })
 }

@@ -83,3 +83,20 @@ fn containers_are_only_named_in_another_region_or_after_an_older_down() {
         server.reaches("web", "web.private.internal");
     }
 }
+
+#[test]
+fn a_container_that_names_its_network_by_id_has_to_be_created_again() {
+    const ID: &str = "$(docker network inspect -f '{{.Id}}' private)";
+    let lab = Lab::new("by-id");
+    let server = lone_host(&lab);
+    server.serve("db", ID);
+
+    server.run("warren down --keep-state --yes && warren up").ok();
+    let status = status_with(&server, "remove it and create it again");
+    assert!(!status.contains("network connect"), "{status}");
+
+    server.run("docker rm -f db").ok();
+    server.serve("db", ID);
+    server.reaches("web", "db.private.internal");
+    wait_until_healthy(&server);
+}
