@@ -34,6 +34,7 @@ pub use underlay::{
     default_address, delivery_error, has_carrier, host_addresses, host_routes, interface_with, is_reachable,
     source_address, underlay_mtu,
 };
+pub use wireguard::remove_returned_interface;
 
 use self::socket::Rtnl;
 use self::tiebreaks::Tiebreaks;

@@ -57,7 +57,7 @@ pub(super) fn reserve_address(
         netns: asked.host.netns,
         inode: asked.host.inode,
         boot: local.settings.boot_id.clone(),
-        ifname: format!("wh{}", &member.as_str()[..12]),
+        ifname: Entry::ifname_on_host(&member),
         member,
         address,
         address6: None,

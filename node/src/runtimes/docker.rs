@@ -188,9 +188,8 @@ async fn call(driver: Driver, method: String, body: Bytes) -> Response {
         "NetworkDriver.DeleteNetwork" => with(&body, |request| driver.delete_network(request)).await,
         "NetworkDriver.CreateEndpoint" => read(&body).and_then(|request| driver.create_endpoint(request)),
         "NetworkDriver.Join" => with(&body, |request| driver.join(request)).await,
-        "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => {
-            with(&body, |request| driver.leave(request)).await
-        }
+        "NetworkDriver.Leave" => with(&body, |request| driver.leave(request)).await,
+        "NetworkDriver.DeleteEndpoint" => with(&body, |request| driver.delete_endpoint(request)).await,
         "IpamDriver.RequestPool" => read(&body).and_then(|request| driver.request_pool(&request)),
         "IpamDriver.RequestAddress" => with(&body, |request| driver.request_address(request)).await,
         "IpamDriver.ReleaseAddress" => with(&body, |request| driver.release_address(request)).await,

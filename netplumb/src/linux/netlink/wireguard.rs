@@ -67,6 +67,20 @@ pub(crate) fn interface_group(member: &str) -> u32 {
     u32::from_le_bytes([hash[8], hash[9], hash[10], hash[11]]) | 1
 }
 
+/// Removes a member's kernel interface that its runtime has moved back to the calling thread's namespace. Blocks.
+///
+/// # Errors
+/// Netlink fails.
+pub fn remove_returned_interface(member: &str, ifname: &str) -> io::Result<()> {
+    let mut rtnl = Rtnl::open()?;
+    match rtnl.link(ifname)? {
+        Some(link) if link.group == interface_group(member) && kernel::is_wireguard(&link) => {
+            rtnl.delete_link(ifname)
+        }
+        _ => Ok(()),
+    }
+}
+
 impl Wireguard {
     /// Creates the interface with its key and port, and leaves it down. Does nothing if it exists.
     pub(crate) fn create(

@@ -123,6 +123,11 @@ pub enum RuntimeEndpoint {
 }
 
 impl Entry {
+    /// The name of a member's interface while Docker has it in the host's namespace.
+    pub fn ifname_on_host(member: &MemberId) -> String {
+        format!("wh{:.12}", member.as_str())
+    }
+
     /// The record that this host publishes.
     pub fn record(&self) -> MemberRecord {
         MemberRecord {

@@ -4,12 +4,14 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
+use netplumb::netlink::remove_returned_interface;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::engine::{self, Network};
 use super::{Driver, ipam, labels, options, wire};
 use crate::error::{Error, ErrorKind};
+use crate::host::model::Entry;
 use crate::members::attach::{EndpointBinding, MemberSpec};
 use crate::store::{DockerNetwork, Store as _};
 
@@ -165,7 +167,25 @@ impl Driver {
         Ok((id, address, labels::naming(&endpoint.name, &labels)?))
     }
 
-    /// Detaches the member. Docker calls Leave and then DeleteEndpoint, which finds nothing left to do.
+    /// After Leave, Docker moves the interface back to the host, unless the agent was faster in removing it.
+    pub(super) async fn delete_endpoint(&self, asked: wire::Leave) -> Result<Value, Error> {
+        let journal = self.api.state.borrow().journal.clone();
+        let member =
+            journal.all().find(|e| e.endpoint_id() == Some(&asked.endpoint)).map(|e| e.member.clone());
+        let answer = self.leave(asked).await;
+
+        if let Some(member) = member {
+            tokio::task::spawn_blocking(move || {
+                let ifname = Entry::ifname_on_host(&member);
+                if let Err(error) = remove_returned_interface(member.as_str(), &ifname) {
+                    tracing::warn!("cannot remove the interface {ifname} from the host: {error}");
+                }
+            });
+        }
+        answer
+    }
+
+    /// Detaches the member.
     pub(super) async fn leave(&self, asked: wire::Leave) -> Result<Value, Error> {
         self.created.send_modify(|created| _ = created.remove(&asked.endpoint));
         let entry = {

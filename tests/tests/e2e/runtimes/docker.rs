@@ -384,3 +384,25 @@ fn a_running_docker_container_is_attached_by_name() {
     docker.run(&["rm", "-f", "one", "sidecar", "hostnet", "stopped"]).ok();
     lab.assert_clean();
 }
+
+#[test]
+#[ignore = "needs WireGuard in the kernel: make e2e ON_KERNEL=1"]
+fn an_interface_that_docker_moves_back_to_the_host_is_removed() {
+    let lab = Lab::new("moved");
+    let a = &machines(&lab, &["a"])[0];
+    a.host.shell("warren network create shop").ok();
+    super::shop::has_network(&a.docker);
+    a.run("web", "shop", AP, &[]);
+    a.address("web");
+
+    // Docker rarely wins that race, so this takes its step beforehand.
+    let name = format!("wh{:.12}", a.host.members()[0]["member"].as_str().unwrap());
+    let container = a.docker.container("web");
+    a.host.kill_agent();
+    container.run("ip link set wg0 down");
+    container.run(&format!("ip link set wg0 netns {} name {name}", a.host.netns().path().display()));
+    a.host.restart_agent();
+
+    a.docker.run(&["rm", "-f", "web"]).ok();
+    lab.assert_clean();
+}
