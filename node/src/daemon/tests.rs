@@ -72,6 +72,9 @@ async fn every_way_to_attach_enforces_the_same_limits() {
 async fn an_attach_waits_for_a_slow_kernel() {
     let kernel = kernel(1);
     let agent = agent(&MemoryNetwork::new(), 1, &kernel, MemoryStore::default(), gossip::unix_ns).await;
+    // A starting agent needs the builds for its search for lost members.
+    agent.members.clone().attach(call(&kernel, NetworkId::random(), "c0")).await.unwrap();
+
     let pause = agent.members.pause_builds().await;
     let attach = tokio::spawn(agent.members.clone().attach(call(&kernel, NetworkId::random(), "c1")));
 
