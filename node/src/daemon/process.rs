@@ -278,7 +278,7 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
         tasks.spawn(cdi::follow(file, hook, api.state.clone()));
     }
     tasks.spawn(disconnections::follow(api.clone()));
-    tasks.spawn(cni::deferred::catch_up(api.clone()));
+    tasks.spawn(cni::deferred::follow(api.clone()));
     if config.nomad.enabled {
         tasks.spawn(nomad::follow(api.clone()));
     }

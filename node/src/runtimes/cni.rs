@@ -322,13 +322,13 @@ impl Invocation {
         self.detach(&network, &name, &member_path(&network, &name))
     }
 
-    /// Sends DELETE to `path`, or else leaves a note about the container for the next agent.
+    /// Sends DELETE to `path`, or else leaves a note about the container for the agent.
     fn detach(&self, network: &IdOrName<NetworkId>, container: &str, path: &str) -> Result<(), CniError> {
         match self.client().within(BRIEF).delete_if_exists(path) {
             Err(error) if is_absence(&error) => {
                 let noted = DetachNote::new(&self.socket(), network, container).write();
                 let when =
-                    if noted.is_ok() { "when it starts" } else { "once its network namespace is gone" };
+                    if noted.is_ok() { "when it is back" } else { "once its network namespace is gone" };
                 warn(&format!("{error}; the agent detaches the container {when}"));
                 Ok(())
             }

@@ -1,13 +1,16 @@
-//! Detaches that the plugin leaves for the next agent. That agent finds ended containers by itself, but a namespace can outlive
-//! its DEL.
+//! Detaches that the plugin leaves for an agent that is stopped or slow. The agent finds ended containers by itself, but a
+//! namespace can outlive its DEL.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use blake2::{Blake2s256, Digest as _};
 use gossip::id::{IdOrName, NetworkId};
 
 use crate::api::ApiState;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The directory of the notes for the agent at `socket`.
 pub fn directory(socket: &Path) -> PathBuf {
@@ -37,11 +40,23 @@ impl DetachNote {
     }
 }
 
-/// Detaches the members that have a note.
-pub async fn catch_up(api: ApiState) {
+/// Detaches the members that have a note. Never returns.
+pub async fn follow(api: ApiState) {
+    loop {
+        catch_up(&api).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn catch_up(api: &ApiState) {
     for file in Vec::from_iter(fs::read_dir(directory(&api.config.socket())).into_iter().flatten().flatten())
     {
         let text = fs::read_to_string(file.path()).unwrap_or_default();
+        // The plugin may still be writing it.
+        if text.is_empty() {
+            continue;
+        }
+
         let entry = text.split_once(' ').and_then(|(network, container)| {
             let network = network.parse::<IdOrName<NetworkId>>().ok()?.id(&api.config.region);
             api.state.borrow().journal.find(network, container).cloned()
@@ -49,7 +64,7 @@ pub async fn catch_up(api: ApiState) {
         if let Some(entry) = entry
             && let Err(error) = api.agent.members.clone().detach(entry).await
         {
-            tracing::warn!("cannot detach a container that left while the agent was stopped: {error}");
+            tracing::warn!("cannot detach a container that left while the agent did not answer: {error}");
         } else {
             _ = fs::remove_file(file.path());
         }

@@ -114,6 +114,28 @@ fn names_of_interfaces_in_other_namespaces_do_not_clash() {
     }
 }
 
+#[test]
+fn a_del_that_misses_a_running_agent_is_carried_out_later() {
+    let lab = Lab::new("cni-missed");
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    let config = config(host, "1.1.0");
+    let container = host.bare_container("c0");
+    let path = container.netns().path().display().to_string();
+    assert!(call("ADD", &config, &of(&container, &path)).0);
+
+    let hidden = host.socket().with_extension("hidden");
+    std::fs::rename(host.socket(), &hidden).unwrap();
+    assert!(call("DEL", &config, &of(&container, &path)).0);
+    std::fs::rename(&hidden, host.socket()).unwrap();
+
+    eventually(seconds(20), "the member is released", || {
+        let members = host.members();
+        want(members.iter().all(|member| member["state"] == "released"), members)
+    });
+    lab.assert_clean();
+}
+
 /// The runtime kills an ADD that takes too long, then calls DEL.
 #[test]
 fn a_killed_add_does_not_complete_after_its_del() {
