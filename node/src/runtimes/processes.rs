@@ -9,6 +9,8 @@ use std::time::{Duration, SystemTime};
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// The flags of a listening socket in `/proc/net/unix`.
 const LISTENING: &str = "00010000";
+/// The state of a listening socket in `/proc/net/tcp`.
+const TCP_LISTENING: &str = "0A";
 
 /// A process of root in this host's network namespace.
 pub struct HostProcess {
@@ -59,10 +61,29 @@ impl HostProcess {
         SystemTime::now().checked_sub(age)
     }
 
+    fn open_files(&self) -> BTreeSet<PathBuf> {
+        let descriptors = fs::read_dir(self.file("fd")).into_iter().flatten().flatten();
+        descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
+    }
+
+    pub fn listens_on_tcp(&self) -> bool {
+        let open = self.open_files();
+        for table in ["net/tcp", "net/tcp6"] {
+            for line in fs::read_to_string(self.file(table)).unwrap_or_default().lines() {
+                let fields: Vec<_> = line.split_ascii_whitespace().collect();
+                if let [_, _, _, TCP_LISTENING, _, _, _, _, _, inode, ..] = fields[..]
+                    && open.contains(Path::new(&format!("socket:[{inode}]")))
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
     /// The paths of the Unix sockets on which it listens.
     pub fn listening_sockets(&self) -> Vec<PathBuf> {
-        let descriptors = fs::read_dir(self.file("fd")).into_iter().flatten().flatten();
-        let open = BTreeSet::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
+        let open = self.open_files();
 
         let mut paths = Vec::new();
         for line in fs::read_to_string(self.file("net/unix")).unwrap_or_default().lines() {
@@ -74,5 +95,21 @@ impl HostProcess {
             }
         }
         paths
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_counts_only_for_its_own_process() {
+        let _listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let own = HostProcess { pid: std::process::id().cast_signed(), arguments: Vec::new() };
+        let parent =
+            HostProcess { pid: std::os::unix::process::parent_id().cast_signed(), arguments: Vec::new() };
+
+        assert!(own.listens_on_tcp());
+        assert!(!parent.listens_on_tcp());
     }
 }

@@ -96,6 +96,7 @@ fn reload_needed(config: &Config, error: &anyhow::Error) -> Finding {
 
 fn try_reload(agent: &HostProcess, last_load: Option<SystemTime>, config: &Config) -> anyhow::Result<()> {
     ensure!(config.nomad.reload, "nomad.reload is off");
+    ensure!(agent.listens_on_tcp(), "it has not finished starting");
     let started = agent.started_at().context("cannot tell when it has started")?;
     let loaded_at = last_load.map_or(started, |at| at.max(started));
     let directory = agent.working_directory().context("cannot read its working directory")?;
