@@ -154,6 +154,11 @@ pub(crate) fn allow_udp(tcp_port: Option<u16>) -> String {
     }
 }
 
+/// What a program has printed, for the middle of a message.
+pub fn one_line(output: &[u8]) -> String {
+    String::from_utf8_lossy(output).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

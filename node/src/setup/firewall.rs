@@ -398,10 +398,7 @@ fn run(line: &str) -> Result<String, Error> {
         .map_err(|error| Error::failed(format!("`{line}` did not start: {error}")))?;
 
     if !output.status.success() {
-        return Err(Error::failed(format!(
-            "`{line}` failed: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        )));
+        return Err(Error::failed(format!("`{line}` failed: {}", crate::text::one_line(&output.stderr))));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -15,6 +15,7 @@ use super::{program, runtimes};
 use crate::config::DEFAULT_ENGINE_SOCKET;
 use crate::error::Error;
 use crate::store::{sync_name, write_whole};
+use crate::text::one_line;
 
 /// The directory for units that an administrator installs.
 const OWN_UNITS: &str = "/etc/systemd/system";
@@ -123,8 +124,9 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<bool, Error> {
     systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
     sync_links()?;
     let verb = if restart { "restart" } else { "start" };
-    systemctl(&[verb, "warren.service"], progress, STARTING)
-        .map_err(|error| last_error().unwrap_or(error))?;
+    if let Err(error) = systemctl(&[verb, "warren.service"], progress, STARTING) {
+        return Err(last_error().unwrap_or(error.hint("`warren status` shows the cause")));
+    }
     Ok(restart || !was_started)
 }
 
@@ -191,7 +193,7 @@ fn systemctl(args: &[&str], progress: &mut Progress, what: &str) -> Result<(), E
         pause(Duration::from_millis(10));
     }
     let output = child.wait_with_output().map_err(|error| failed(&error.to_string()))?;
-    if output.status.success() { Ok(()) } else { Err(failed(String::from_utf8_lossy(&output.stderr).trim())) }
+    if output.status.success() { Ok(()) } else { Err(failed(&one_line(&output.stderr))) }
 }
 
 /// The last error in the agent's log, with its hint.
@@ -201,9 +203,22 @@ fn last_error() -> Option<Error> {
     parse_error(&String::from_utf8_lossy(&log.stdout))
 }
 
+/// Whether systemd says in this line of the log that it cannot run a command of the service.
+fn is_spawn_failure(line: &str) -> bool {
+    ["warren.service: Failed to load", "warren.service: Failed at step"]
+        .iter()
+        .any(|start| line.starts_with(start))
+}
+
 fn parse_error(log: &str) -> Option<Error> {
     let lines: Vec<&str> = log.lines().collect();
-    let at = lines.iter().rposition(|line| line.starts_with("error: "))?;
+    let at = lines.iter().rposition(|line| line.starts_with("error: ") || is_spawn_failure(line))?;
+    if is_spawn_failure(lines[at]) {
+        return Some(
+            Error::failed(lines[at]).hint("`systemctl cat warren` shows the service and its drop-ins"),
+        );
+    }
+
     let error = Error::failed(lines[at].trim_start_matches("error: "));
     let hint = lines[at..].iter().find_map(|line| line.strip_prefix("hint: "));
     Some(match hint {

@@ -84,6 +84,12 @@ fn docker_works_while_the_agent_cannot_start() {
         status_with(&server, "Nothing to do");
     }
 
+    Breakage::MissingEnvironment.cause(&server);
+    server.run("systemctl daemon-reload && systemctl restart warren").refused(1, &[]);
+    server.run("warren up").refused(1, &[Breakage::MissingEnvironment.words(), "systemctl cat warren"]);
+    Breakage::MissingEnvironment.repair(&server);
+    server.run("warren up").ok();
+
     // A command that fails leaves Docker its answers.
     Breakage::MistypedKey.cause(&server);
     server.run("systemctl restart warren").refused(1, &[]);
