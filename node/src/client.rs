@@ -196,8 +196,17 @@ impl Client {
             RequestError::Invalid(e) => Error::invalid(e.to_string()),
             error => {
                 Error::new(ErrorKind::NoAgent, format!("no agent at {}: {error}", self.socket.display()))
-                    .hint("start it with `warren agent`, or pass its socket with --socket")
+                    .hint(self.start_hint())
             }
+        }
+    }
+
+    /// `warren up` manages only the agent at the default socket.
+    fn start_hint(&self) -> &'static str {
+        if self.socket == std::path::Path::new(crate::config::DEFAULT_SOCKET) {
+            "start it with `warren up`; a machine that is in no region needs `warren up TOKEN` to join one"
+        } else {
+            "start it with `warren agent`, or pass its socket with --socket"
         }
     }
 }

@@ -95,6 +95,8 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     for Disconnected { runtime, network, container } in &down.disconnected {
         let undo = if args.uninstall {
             format!("if this host joins again, `{runtime} network connect {network} {container}` undoes that")
+        } else if args.keep_state {
+            format!("`warren up` reconnects it to {network}")
         } else {
             format!("it returns to {network} if this host returns to its region")
         };
@@ -169,10 +171,12 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
 fn switch_off(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<HostDown, Error> {
     let config = config_or_defaults()?;
     let networks = disconnect_and_stop(args, &config, progress)?;
+    let up =
+        if firewall::has_added_rules(&config.state_dir) { "warren up --open-firewall" } else { "warren up" };
     let down = clear_host(&config, networks, ResetScope::Members, log, progress)?;
 
     let summary =
-        format!("warren is off. Its settings and {} are kept for `warren up`.", config.state_dir.display());
+        format!("warren is off. Its settings and {} are kept for `{up}`.", config.state_dir.display());
     Ok(HostDown { summary: vec![summary], ..down })
 }
 
@@ -222,7 +226,7 @@ fn disconnect_and_stop(
         if !args.yes
             && !output::ask("The agent would stop, and all containers would leave their private networks")
         {
-            return Err(Error::conflict("the agent is running")
+            return Err(Error::conflict("the agent is running, and its containers would be cut off")
                 .hint("add --yes to stop it and disconnect its containers"));
         }
         block_on(networks.disconnect(config))?;

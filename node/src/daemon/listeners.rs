@@ -51,7 +51,7 @@ pub(super) async fn http_when_free(
         config.http
     );
     let fix = format!(
-        "stop the program that `ss -ltnp sport = {}` shows, or set `http.listen` to a free address and restart the agent",
+        "stop the program that `ss -ltnp sport = {}` shows, or set `http.listen` in agent.toml to a free address and restart the agent",
         config.http.port()
     );
     tracing::warn!("{what}");

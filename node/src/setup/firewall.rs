@@ -369,6 +369,11 @@ pub fn close(state_dir: &Path) -> Vec<String> {
     leftovers
 }
 
+/// Whether [`open`] has added rules that [`close`] would remove.
+pub fn has_added_rules(state_dir: &Path) -> bool {
+    added_rules(state_dir).is_ok_and(|rules| !rules.is_empty())
+}
+
 fn added_rules(state_dir: &Path) -> Result<Vec<Opening>, Error> {
     let path = state_dir.join(ADDED_RULES);
     let added = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));

@@ -37,6 +37,7 @@ fn containers_return_with_their_aliases_addresses_and_ports() {
     b.serve("renamed", "private -p 80");
 
     b.run("warren down --yes && docker rm -f removed && docker rename renamed other").ok();
+    b.run("warren status").refused(3, &["`warren up TOKEN`"]);
     b.serve("removed", "bridge");
     assert!(a.run(ADD).ok().stderr.contains("reconnected shop to front"));
     wait_for_published_port(&a);
