@@ -120,7 +120,8 @@ fn rotate_under_traffic(backend: &str) -> Vec<PulseStats> {
 
 #[test]
 fn a_rotation_waits_for_hosts_that_are_down_and_survives_restarts() {
-    let fixture = Fixture::new("rotation-restarts", "auto");
+    // Only the engine promises to lose no packet.
+    let fixture = Fixture::new("rotation-restarts", "userspace");
     let (a, b) = (&fixture.hosts[0], &fixture.hosts[1]);
     a.warren(&["rotate-keys", "nobody"]).refused(4, &["nobody", "warren ps"]);
 

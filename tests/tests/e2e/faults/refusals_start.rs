@@ -375,7 +375,8 @@ fn a_host_without_state_finds_its_running_containers_again() {
 #[test]
 fn without_state_and_engine_running_containers_can_attach_again() {
     let lab = Lab::new("wiped");
-    let hosts = lab.region(&["a", "b"]);
+    // The kernel keeps the keys, so its members are recovered instead: see `datapath::kernel_wireguard`.
+    let hosts = lab.region_with_backend(&["a", "b"], "userspace");
     let (old, far) = (hosts[0].container("old"), hosts[1].container("far"));
     let (_, _) = (old.join(PN, AP, "web"), far.join(PN, AP2, "web"));
     hosts[0].kill_agent();
