@@ -182,7 +182,7 @@ fn podman_calls_the_hook_that_up_has_installed() {
     machine.connect(&lab, 1);
     machine.run(&format!("{WRITABLE_CGROUPS}; warren up")).ok();
     let podman = "podman --root /run/storage --storage-driver vfs --cgroup-manager cgroupfs --runtime runc";
-    let options =
-        "--ulimit nofile=1024 --ulimit nproc=4096 --network none --annotation warren.network=private";
+    // With version 2 of control groups, a test machine may get no controllers.
+    let options = "--pids-limit 0 --ulimit nofile=1024 --ulimit nproc=4096 --network none --annotation warren.network=private";
     machine.run(&format!("{podman} run --rm {options} --rootfs /root/image /bin/ip link show wg0")).ok();
 }
