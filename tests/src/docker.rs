@@ -30,7 +30,7 @@ pub const IMAGE: &str = "busybox:lab";
 /// What container runtimes and systemd need.
 pub const CGROUPS: Right = Right {
     what: "create control groups (root, with a writable /sys/fs/cgroup; in a container, --privileged)",
-    trial: "[ -w /sys/fs/cgroup/cgroup.procs ] || [ -w /sys/fs/cgroup/pids/cgroup.procs ]",
+    trial: &["sh", "-c", "[ -w /sys/fs/cgroup/cgroup.procs ] || [ -w /sys/fs/cgroup/pids/cgroup.procs ]"],
 };
 
 /// The major version of the dockerd in `PATH`, such as 20 or 28.

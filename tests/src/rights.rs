@@ -9,21 +9,23 @@ use std::process::Command;
 pub struct Right {
     /// Completes "the right to".
     pub what: &'static str,
-    /// A shell command that succeeds with the right, and changes nothing.
-    pub trial: &'static str,
+    /// A program and its arguments. It succeeds with the right, and changes nothing.
+    pub trial: &'static [&'static str],
 }
 
 /// What every test with real packets needs.
 pub const NAMESPACES: Right = Right {
     what: "create network namespaces and devices (root, with CAP_SYS_ADMIN, CAP_NET_ADMIN and /dev/net/tun)",
-    trial: "unshare --net --mount ip tuntap add trial mode tun",
+    // Without a shell, because that of BusyBox prefers its own `ip`, which has no `tuntap`.
+    trial: &["unshare", "--net", "--mount", "ip", "tuntap", "add", "trial", "mode", "tun"],
 };
 
 impl Right {
     /// Ends the test unless this process has the right.
     #[track_caller]
     pub fn require(&self) {
-        let output = Command::new("sh").args(["-c", self.trial]).output().expect("sh runs");
+        let output = Command::new(self.trial[0]).args(&self.trial[1..]).output();
+        let output = output.unwrap_or_else(|error| panic!("cannot run {}: {error}", self.trial[0]));
         assert!(
             output.status.success(),
             "this test lacks the right to {}\n{}Run `make test`: it uses sudo if it can, and otherwise skips such tests.",
