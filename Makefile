@@ -14,6 +14,8 @@ COMMIT_SEED = $(shell echo $$((0x$$(.ci/base | cut -c1-7))))
 SOURCE_HASH = $(shell git ls-files -z --cached --others --exclude-standard | sort -z | xargs -0 sha256sum 2>&1 | sha256sum | cut -c1-12)
 MAKEFLAGS += --no-print-directory
 PREFIX ?= /usr/local
+# On Debian, only root has these, and nft is there.
+export PATH := $(PATH):/usr/sbin:/sbin
 
 .PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
