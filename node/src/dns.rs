@@ -95,6 +95,8 @@ pub struct DnsService {
     containers: BTreeMap<u64, ServedContainer>,
     /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
     redirects: BTreeMap<u64, Redirect>,
+    /// The namespaces in which sockets may be open, served or not. None at first: the previous agent has left some.
+    open_namespaces: Option<BTreeSet<u64>>,
     resolv_confs: ResolvConfs,
     /// Members whose interface Docker is moving into a container, each with that container's namespace cookie.
     expected: BTreeMap<MemberId, u64>,
@@ -174,6 +176,7 @@ impl DnsService {
             reachable: ReachableNames::default(),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
+            open_namespaces: None,
             resolv_confs: ResolvConfs::new(dns.listen),
             expected: BTreeMap::new(),
             is_synced: false,
@@ -237,6 +240,7 @@ impl DnsService {
 
     fn try_redirect(&mut self, netns: &NetnsRef, forward: bool) -> io::Result<()> {
         if self.is_guarded() && !self.redirects.contains_key(&netns.cookie) {
+            self.note_sockets_in(netns);
             let redirect = self.sockets.redirect(netns, self.dns.port, self.dns.forward && forward)?;
             self.redirects.extend(redirect.map(|redirect| (netns.cookie, redirect)));
         }
@@ -262,6 +266,7 @@ impl DnsService {
 
     fn serve(&mut self, entry: &Entry, visible: Visible) -> Result<(), Error> {
         let address = self.dns.listener();
+        self.note_sockets_in(&entry.netns);
         let sockets = self.sockets.open(&entry.netns, address).map_err(|error| {
             Error::new(ErrorKind::Failed, format!("cannot listen on {address} in the container: {error}"))
                 .hint("set `dns.listen` to a loopback address that is free in the container")
@@ -339,13 +344,10 @@ impl DnsService {
         for (cookie, entry) in inside.map(|e| (e.netns.cookie, e)).chain(expected) {
             wanted.entry(cookie).or_insert_with(|| (Visible::of(entry, self), entry)).0.add(entry, self);
         }
-        let before = self.containers.len() + self.redirects.len();
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
         self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
         let ended: Vec<_> = self.redirects.extract_if(.., |cookie, _| !wanted.contains_key(cookie)).collect();
-        if self.containers.len() + self.redirects.len() < before {
-            self.sockets.retain(&wanted.keys().copied().collect());
-        }
+        self.close_sockets_outside(wanted.keys().copied().collect());
         // Close the redirects' sockets only after the engine's copies are closed. Closing the last copy of a socket
         // blocks, so that step must not run in the event loop.
         ended.into_iter().for_each(|(_, redirect)| redirect.remove());
@@ -375,6 +377,19 @@ impl DnsService {
                 container.scope.send_replace(Arc::new(scope));
             }
         }
+    }
+
+    fn note_sockets_in(&mut self, netns: &NetnsRef) {
+        if let Some(open) = &mut self.open_namespaces {
+            open.insert(netns.cookie);
+        }
+    }
+
+    fn close_sockets_outside(&mut self, cookies: BTreeSet<u64>) {
+        if self.open_namespaces.as_ref().is_none_or(|open| !open.is_subset(&cookies)) {
+            self.sockets.retain(&cookies);
+        }
+        self.open_namespaces = Some(cookies);
     }
 
     /// Opens the sockets without reading them, so that queries queue up in the socket buffers.

@@ -21,23 +21,42 @@ fn dns() -> Dns {
     Dns { forward: false, ..Dns::default() }
 }
 
-/// Counts the calls to `open`, without opening any sockets.
+/// Records the namespaces that would have sockets.
 #[derive(Default)]
-struct CountingListener(std::sync::atomic::AtomicUsize);
+struct RecordedSockets(parking_lot::Mutex<BTreeSet<u64>>);
 
-impl DnsSockets for CountingListener {
-    fn open(&self, _netns: &NetnsRef, _listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
-        self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+impl DnsSockets for RecordedSockets {
+    fn open(&self, netns: &NetnsRef, _listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
+        self.0.lock().insert(netns.cookie);
         Ok(None)
     }
 
-    fn retain(&self, _cookies: &BTreeSet<u64>) {}
+    fn retain(&self, cookies: &BTreeSet<u64>) {
+        self.0.lock().retain(|cookie| cookies.contains(cookie));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_sockets_of_a_container_that_exits_are_closed_even_if_it_was_never_served() {
+    for is_served in [true, false] {
+        let sockets = Arc::new(RecordedSockets::default());
+        let mut names = DnsService::new(&dns(), sockets.clone());
+        let journal = Journal::restore(vec![entry(1, MemberState::Ready)], BTreeMap::new(), Instant::now());
+        let first = View { complete: is_served, ..view(&[]) };
+        let ledger = Ledger::from_view(&first);
+        names.update(&first, &ledger, &journal, &ChangedNetworks::all(), Default::default());
+        assert_eq!(sockets.0.lock().len(), 1);
+
+        let whole = View { complete: true, ..view(&[]) };
+        names.update(&whole, &ledger, &Journal::default(), &ChangedNetworks::all(), Default::default());
+        assert!(sockets.0.lock().is_empty(), "served: {is_served}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_start_queries_wait_for_the_region_until_a_timeout() {
     let (sockets, members) =
-        (Arc::new(CountingListener::default()), [1, 2].map(|n| entry(n, MemberState::Ready)));
+        (Arc::new(RecordedSockets::default()), [1, 2].map(|n| entry(n, MemberState::Ready)));
     let mut names = DnsService::new(&dns(), sockets.clone());
     let journal = Journal::restore(members[..1].to_vec(), BTreeMap::new(), Instant::now());
     let both = [("a", Liveness::Alive, &members[..1]), ("b", Liveness::Alive, &members[1..])];
@@ -49,7 +68,7 @@ async fn after_a_start_queries_wait_for_the_region_until_a_timeout() {
         &ChangedNetworks::all(),
         Default::default(),
     );
-    let opened = sockets.0.load(std::sync::atomic::Ordering::Relaxed);
+    let opened = sockets.0.lock().len();
     assert_eq!(
         (opened, names.containers.len()),
         (1, 0),
