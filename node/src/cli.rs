@@ -166,6 +166,10 @@ enum RootCommand {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
+    output::exit_code(run_plugin_or_command())
+}
+
+fn run_plugin_or_command() -> ExitCode {
     if cni::is_asked() {
         return cni::run(|line| output::Output::new(output::Format::Json).line(line));
     }
@@ -177,17 +181,10 @@ pub fn main() -> ExitCode {
 
 fn run_with(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let matches = help::grouped(Cli::command()).try_get_matches_from(arguments);
-    let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
-        let text = error.to_string();
-        match quotable(&text) {
-            // clap quotes the wrong argument.
-            shown if error.use_stderr() && text.starts_with("error") && shown != text => {
-                clap::Error::raw(error.kind(), shown.trim_start_matches("error: ")).exit()
-            }
-            // Prints the usage or the help, and exits with 2 or 0.
-            _ => error.exit(),
-        }
-    });
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+        Ok(cli) => cli,
+        Err(error) => return print_usage(&error),
+    };
     match dispatch(cli) {
         Ok(code) => code,
         Err(error) => {
@@ -195,6 +192,22 @@ fn run_with(arguments: impl Iterator<Item = OsString>) -> ExitCode {
             ExitCode::from(error.kind.exit_code())
         }
     }
+}
+
+/// Prints the help or the version, or else exits with a usage error.
+fn print_usage(error: &clap::Error) -> ExitCode {
+    if !error.use_stderr() {
+        output::check_write(error.print());
+        return ExitCode::SUCCESS;
+    }
+
+    // clap quotes the wrong argument.
+    let text = error.to_string();
+    let shown = quotable(&text);
+    if text.starts_with("error") && shown != text {
+        clap::Error::raw(error.kind(), shown.trim_start_matches("error: ")).exit()
+    }
+    error.exit()
 }
 
 fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
@@ -239,7 +252,9 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Hook(args) => hook::run(&client, &args),
         RootCommand::Cni => Ok(cni::run(|line| out.line(line))),
         RootCommand::Completions { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "warren", &mut std::io::stdout());
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "warren", &mut script);
+            output::write(script);
             Ok(ExitCode::SUCCESS)
         }
         RootCommand::Openapi => {
@@ -257,12 +272,12 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
 }
 
 fn man(dir: Option<&Path>) -> Result<ExitCode, Error> {
-    let written = match dir {
-        Some(dir) => clap_mangen::generate_to(Cli::command(), dir),
-        None => clap_mangen::Man::new(Cli::command()).render(&mut std::io::stdout()),
-    };
-    let place = dir.unwrap_or(Path::new("standard output")).display();
-    written.map_err(|e| Error::failed(format!("cannot write manual pages to {place}: {e}")))?;
+    match dir {
+        Some(dir) => clap_mangen::generate_to(Cli::command(), dir).map_err(|error| {
+            Error::failed(format!("cannot write manual pages to {}: {error}", dir.display()))
+        })?,
+        None => output::check_write(clap_mangen::Man::new(Cli::command()).render(&mut std::io::stdout())),
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,13 +1,13 @@
 //! `warren map` and `warren requests`.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
 use time::OffsetDateTime;
 
-use super::output::{Output, columns, note};
+use super::output::{self, Output, columns, note};
 use super::show::local_offset;
 use super::top::{in_place, size};
 use crate::api::RequestLog;
@@ -72,17 +72,12 @@ pub fn map(client: &Client, args: &MapArgs, out: &Output) -> Result<ExitCode, Er
             false => maps.iter().map(table).collect::<Vec<_>>().join(&String::new()),
         });
         let text = if redraws { in_place(&lines, size()) } else { lines.join("\n") + "\n" };
-        if !print(&text) || !args.follow {
+        output::write(text);
+        if output::has_ended() || !args.follow {
             return Ok(ExitCode::SUCCESS);
         }
         crate::setup::pause(MAP_INTERVAL);
     }
-}
-
-/// Returns false if the reader has closed the pipe.
-fn print(text: &str) -> bool {
-    let mut stdout = io::stdout();
-    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_ok()
 }
 
 fn table(map: &TrafficMap) -> Vec<String> {
@@ -179,8 +174,8 @@ pub fn requests(client: &Client, args: &RequestsArgs, out: &Output) -> Result<Ex
             true => line(request),
             false => serde_json::json!(request).to_string(),
         });
-        if !print(&lines.map(|line| printable(&line).into_owned() + "\n").collect::<String>()) || !args.follow
-        {
+        output::write(lines.map(|line| printable(&line).into_owned() + "\n").collect::<String>());
+        if output::has_ended() || !args.follow {
             return Ok(ExitCode::SUCCESS);
         }
         (query, gaps) = (format!("&network={}&after={}", log.network, log.cursor), log.gaps);

@@ -1,7 +1,9 @@
 //! The output of commands: tables, JSON or names. Every line passes through this module, which escapes control
 //! characters that could come from other hosts.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
+use std::process::ExitCode;
+use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -9,6 +11,9 @@ use serde::Serialize;
 use crate::error::Error;
 use crate::error::ErrorCode;
 use crate::text::printable;
+
+/// Why standard output takes nothing more. A command still finishes its work then, so that it leaves nothing half done.
+static WRITE_FAILURE: OnceLock<io::ErrorKind> = OnceLock::new();
 
 /// An output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -165,8 +170,38 @@ impl Output {
 }
 
 fn print(line: &str) {
-    // Ignore write errors: the reader may have closed the pipe.
-    let _ = writeln!(std::io::stdout(), "{line}");
+    write(format!("{line}\n"));
+}
+
+/// Writes text that needs no escaping to standard output.
+pub fn write(text: impl AsRef<[u8]>) {
+    if !has_ended() {
+        let mut stdout = io::stdout();
+        check_write(stdout.write_all(text.as_ref()).and_then(|()| stdout.flush()));
+    }
+}
+
+/// Reports the first failed write to standard output, unless its reader has only closed the pipe.
+pub fn check_write(result: io::Result<()>) {
+    let Err(failure) = result else { return };
+    if WRITE_FAILURE.set(failure.kind()).is_ok() && failure.kind() != io::ErrorKind::BrokenPipe {
+        let hint =
+            "the output is incomplete, but any change was made; check the file or device that it goes to";
+        error(&Error::failed(format!("cannot write to standard output: {failure}")).hint(hint));
+    }
+}
+
+/// Whether further output would be lost.
+pub fn has_ended() -> bool {
+    WRITE_FAILURE.get().is_some()
+}
+
+/// The exit code of a command that has returned `code`.
+pub fn exit_code(code: ExitCode) -> ExitCode {
+    match WRITE_FAILURE.get() {
+        None | Some(io::ErrorKind::BrokenPipe) => code,
+        Some(_) => ExitCode::FAILURE,
+    }
 }
 
 fn json<T: Serialize>(value: &T) -> String {

@@ -9,7 +9,7 @@ use gossip::record::MemberState;
 use time::UtcOffset;
 
 use super::network::addresses as addresses_of;
-use super::output::Output;
+use super::output::{self, Output};
 use crate::api::{HostFindings, MemberRow, NameRow, Status};
 use crate::client::Client;
 use crate::error::Error;
@@ -66,7 +66,7 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
                 vec![e.number.to_string(), local(e.at_ms), e.kind.to_string(), e.detail.clone()]
             });
         }
-        if !args.follow {
+        if !args.follow || output::has_ended() {
             return Ok(ExitCode::SUCCESS);
         }
         shown = Some(last);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use gossip::id::{HostId, IdOrName, MemberId};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::output::{Output, columns};
+use super::output::{self, Output, columns};
 use crate::api::{MemberTraffic, TrafficCounters};
 use crate::client::Client;
 use crate::error::Error;
@@ -64,10 +64,8 @@ pub fn run(client: &Client, args: &TopArgs, out: &Output) -> Result<ExitCode, Er
         let frame = frame(&last.exchange, &next.exchange, next.at - last.at);
         let lines = out.lines(&frame, frame.host.as_str(), || text(&frame));
         let text = if redraws { in_place(&lines, size()) } else { lines.join("\n") + "\n" };
-        let mut stdout = io::stdout();
-        let written = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
-        // A write error means that the reader has closed the pipe.
-        if args.once || written.is_err() {
+        output::write(text);
+        if args.once || output::has_ended() {
             return Ok(ExitCode::SUCCESS);
         }
         last = next;

@@ -6,6 +6,7 @@ mod drift;
 mod input;
 mod interruptions;
 mod moving;
+mod output;
 mod power_cut;
 mod refusals_attach;
 mod refusals_commands;
