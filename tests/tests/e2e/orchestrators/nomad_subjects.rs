@@ -21,6 +21,7 @@ fn other_setups_of_nomad_work() {
         an_app_without_a_ready_allocation_is_reported,
         checks_count_while_the_servers_are_down,
         a_result_outlasts_nomad_and_the_agent,
+        a_result_outlasts_a_restart_of_the_client,
         an_ignored_check_does_not_count,
         a_namespace_finds_its_own_app_first,
         a_task_that_ends_after_the_start_does_not_count,
@@ -126,6 +127,26 @@ fn a_result_outlasts_nomad_and_the_agent(nodes @ [a, b, _]: &[Node; 3]) {
     b.sh("systemctl stop lab-nomad; systemctl restart warren");
     b.reports("nomad-unreachable", "");
     only_one_serves(a);
+
+    drop(outage);
+    a.serves("api", 2);
+}
+
+/// An app without a healthy allocation gets its requests at the unhealthy ones.
+fn a_result_outlasts_a_restart_of_the_client(nodes @ [a, b, c]: &[Node; 3]) {
+    let outage = Outage(nodes);
+    b.sh(&in_job("api", "rm /tmp/ready"));
+    only_one_serves(a);
+
+    let load = a.load();
+    for _ in 0..3 {
+        c.sh("systemctl stop lab-nomad");
+        nomad_lab::start(c);
+        c.until("nomad node status -self", "ready");
+        pause(seconds(3));
+    }
+    let report = load.stop();
+    assert!(report.sent > 100 && report.failed.is_empty(), "{report:?}");
 
     drop(outage);
     a.serves("api", 2);

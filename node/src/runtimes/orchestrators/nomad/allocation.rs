@@ -101,10 +101,22 @@ impl NomadChecks {
         self.0.values().filter(|check| services.is_empty() || services.contains(&check.service)).collect()
     }
 
-    /// Whether there are checks, and they have passed since this time.
-    fn pass_since(&self, time_s: i64) -> bool {
+    /// What the checks say about tasks that have started at this time.
+    fn state_since(&self, started_s: i64) -> PlacementState {
         let checks = self.deciding();
-        !checks.is_empty() && checks.iter().all(|check| check.status == "success" && check.time_s >= time_s)
+        if checks.is_empty() {
+            return PlacementState::Unready;
+        }
+
+        let mut state = PlacementState::Ready;
+        for check in checks {
+            match check.status.as_str() {
+                "success" if check.time_s >= started_s => {}
+                "pending" if check.time_s > started_s => state = PlacementState::Unchecked,
+                _ => return PlacementState::Unready,
+            }
+        }
+        state
     }
 
     /// The state that follows from the checks alone. None if there are none.
@@ -112,7 +124,7 @@ impl NomadChecks {
         if self.0.is_empty() {
             return None;
         }
-        Some(if self.pass_since(0) { PlacementState::Ready } else { PlacementState::Unready })
+        Some(self.state_since(0))
     }
 }
 
@@ -177,8 +189,8 @@ impl NomadAllocation {
 
         // A result from before a restart says nothing.
         let started_s = turns.iter().map(|event| event.time_ns / 1_000_000_000).max().unwrap_or_default();
-        if self.has_checks("nomad") && !checks?.pass_since(started_s) {
-            return Some(PlacementState::Unready);
+        if self.has_checks("nomad") {
+            return Some(checks?.state_since(started_s));
         }
         Some(PlacementState::Ready)
     }
@@ -239,7 +251,7 @@ Finding::warning("task-without-names", job, what, format!("list {name_server} fi
 mod tests {
     use serde_json::{Value, json};
 
-    use super::PlacementState::{Ready, Stopping, Unready};
+    use super::PlacementState::{Ready, Stopping, Unchecked, Unready};
     use super::*;
 
     #[test]
@@ -260,6 +272,8 @@ mod tests {
             ("/TaskStates/main/Events/1/Type", json!("Restart Signaled"), Unready),
             ("/checks", json!({}), Unready),
             ("/checks/c/Status", json!("failure"), Unready),
+            ("/checks/c/Status", json!("pending"), Unchecked),
+            ("/checks/c", json!({ "Status": "pending", "Timestamp": 5 }), Unready),
             ("/checks/c/Timestamp", json!(4), Unready),
             ("/Job/TaskGroups/0/Services/0/Provider", json!("consul"), Unready),
         ] {

@@ -11,6 +11,8 @@ use crate::text::placement_names::alias;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlacementState {
     Unready,
+    /// Its checks have no result yet, as after a restart of Nomad's client. The last result stands.
+    Unchecked,
     Ready,
     Stopping,
 }
@@ -53,6 +55,10 @@ pub struct PlacementReport {
 impl PlacementState {
     /// The flags of a member in this state. A member is pending until it is first ready.
     pub fn applied_to(self, flags: &Discovery) -> Discovery {
+        if self == PlacementState::Unchecked {
+            return flags.clone();
+        }
+
         Discovery {
             unhealthy: self != PlacementState::Ready,
             starting: flags.starting && self == PlacementState::Unready,
