@@ -68,4 +68,6 @@ pub struct ServedConnection {
     pub port: u16,
     /// Whether the client seems to wait for an answer.
     pub is_unanswered: bool,
+    /// Whether the server only reads it, as it would a stream of logs. A long upload looks the same.
+    pub is_one_way: bool,
 }

@@ -66,7 +66,12 @@ pub fn toggle_drain(cluster: &mut Cluster, host: usize, member: &MemberId) -> an
             if is_drained {
                 members.undrain(&containers).await
             } else {
-                let options = DrainOptions { timeout: DRAIN_TIMEOUT, requires_successor: false, ttl_s: 1 };
+                let options = DrainOptions {
+                    timeout: DRAIN_TIMEOUT,
+                    requires_successor: false,
+                    awaits_uploads: false,
+                    ttl_s: 1,
+                };
                 members.drain(&containers, options).await
             },
         ));

@@ -21,6 +21,8 @@ const TCPI_DATA_SEGS_OUT: usize = 156;
 const REQUEST_MS: u32 = 1000;
 /// On a connection that was answered before, the client's last bytes may need no answer, as an acknowledgement in HTTP/2.
 const ANSWER_MS: u32 = 5000;
+/// A server that has sent nothing on a connection for this long probably never will.
+const FIRST_ANSWER_MS: u32 = 30_000;
 
 /// The listeners of the calling thread's namespace.
 ///
@@ -58,8 +60,14 @@ pub(crate) fn served_connections() -> io::Result<Vec<ServedConnection>> {
         let client = SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
         let is_served = ports.contains(&id.source_port) && !client.ip().is_loopback();
         let is_unanswered = is_unanswered(&socket)?;
+        let is_one_way = is_one_way(&socket).unwrap_or(false);
         let is_open = is_unanswered || socket.header.state == TCP_ESTABLISHED;
-        (is_served && is_open).then_some(ServedConnection { client, port: id.source_port, is_unanswered })
+        (is_served && is_open).then_some(ServedConnection {
+            client,
+            port: id.source_port,
+            is_unanswered,
+            is_one_way,
+        })
     };
     Ok(list(IPPROTO_TCP, states | StateFlags::LAST_ACK, ExtensionFlags::INFO, parse)?.0)
 }
@@ -81,4 +89,16 @@ fn is_unanswered(socket: &InetResponse) -> Option<bool> {
                 && (recv_queue > 0 || received_ms < field(TCPI_LAST_DATA_SENT)?)
         }
     })
+}
+
+fn is_one_way(socket: &InetResponse) -> Option<bool> {
+    let has_read_all = socket.header.inode != 0 && socket.header.recv_queue == 0;
+    if !has_read_all || tcp_info(socket, TCPI_DATA_SEGS_OUT)? > 0 {
+        return Some(false);
+    }
+
+    // Until the first byte is sent, this counts from the handshake.
+    let age_ms = tcp_info(socket, TCPI_LAST_DATA_SENT)?;
+    let sending_ms = age_ms.saturating_sub(tcp_info(socket, TCPI_LAST_DATA_RECV)?);
+    Some(sending_ms > REQUEST_MS || age_ms > FIRST_ANSWER_MS)
 }

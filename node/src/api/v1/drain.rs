@@ -128,8 +128,12 @@ pub(crate) async fn drain_containers(
         containers.extend((!containers.contains(&entries)).then_some(entries));
     }
 
-    let options =
-        DrainOptions { timeout, requires_successor: require_successor, ttl_s: api.config.dns.ttl_s };
+    let options = DrainOptions {
+        timeout,
+        requires_successor: require_successor,
+        awaits_uploads: require_successor || timeout_s.is_some(),
+        ttl_s: api.config.dns.ttl_s,
+    };
     // The server drops this future if the caller leaves, but not the task.
     match tokio::spawn(set_draining(api, containers, draining, options)).await {
         Ok(drained) => drained.map(Json),

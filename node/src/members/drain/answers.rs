@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use netplumb::kernel::Kernel;
 use netplumb::sockets::ServedConnection;
@@ -10,6 +11,9 @@ use tokio::time::{Instant, sleep};
 use super::{Drain, INTERVAL};
 use crate::host::model::Entry;
 use crate::text::count;
+
+/// How long a drain without options waits for a connection on which only the client sends.
+const ONE_WAY_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientConnection {
@@ -23,7 +27,11 @@ struct ClientConnection {
 struct OpenConnections(Option<BTreeMap<ClientConnection, bool>>);
 
 impl OpenConnections {
-    fn update(&mut self, current: Vec<ServedConnection>) -> &BTreeMap<ClientConnection, bool> {
+    fn update(
+        &mut self,
+        current: Vec<ServedConnection>,
+        awaits_one_way: bool,
+    ) -> &BTreeMap<ClientConnection, bool> {
         let mut open = BTreeMap::new();
         for connection in current {
             let key = ClientConnection { client: connection.client, port: connection.port };
@@ -32,7 +40,8 @@ impl OpenConnections {
                 None => Some(true),
             };
             if let Some(was_unanswered) = was_unanswered {
-                open.insert(key, was_unanswered && connection.is_unanswered);
+                let is_awaited = awaits_one_way || !connection.is_one_way;
+                open.insert(key, was_unanswered && connection.is_unanswered && is_awaited);
             }
         }
         self.0.insert(open)
@@ -50,8 +59,9 @@ pub(super) async fn wait<K: Kernel>(drain: &Drain<'_, K>, entry: &Entry) -> Opti
     let mut connections = OpenConnections::default();
     loop {
         sleep(INTERVAL).await;
+        let awaits_one_way = drain.options.awaits_uploads || drain.started.elapsed() < ONE_WAY_TIME;
         let open = match drain.kernel.served_connections(&entry.netns).await {
-            Ok(current) => connections.update(current),
+            Ok(current) => connections.update(current, awaits_one_way),
             Err(_) if !drain.kernel.netns_exists(&entry.netns, entry.inode).await => return None,
             Err(error) => return Some(format!("{container} may still be answering requests: {error}")),
         };

@@ -323,6 +323,29 @@ fn a_drain_outlives_its_caller_until_it_is_undone() {
 }
 
 #[test]
+fn only_a_drain_with_options_waits_for_a_server_that_never_answers() {
+    let lab = Lab::new("deploys-logs");
+    let [a] = &region(&lab, ["a"], "");
+    let client = App::start(a, "client", "client", "").container;
+    let logs = a.container("logs");
+    let listener = logs.netns().enter(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
+    let address = logs.join("shop", "logs", "web").address;
+
+    let mut shipper = client.netns().enter(|| TcpStream::connect((address, PORT))).unwrap();
+    let mut collector = listener.accept().unwrap().0;
+    for _ in 0..3 {
+        shipper.write_all(b"line").unwrap();
+        collector.read_exact(&mut [0; 4]).unwrap();
+        pause(seconds(1));
+    }
+
+    let plain = warren(a, "drain logs");
+    assert!(plain.ok().stderr.contains("still has 1 open connection"), "{plain:?}");
+    let patient = warren(a, "drain --timeout 6 logs");
+    assert!(patient.ok().stderr.contains("has not answered 1 connection"), "{patient:?}");
+}
+
+#[test]
 fn drain_gives_up_after_half_a_minute() {
     let lab = Lab::new("deploys-limit");
     let [a] = &region(&lab, ["a"], "");
