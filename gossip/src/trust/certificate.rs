@@ -49,6 +49,12 @@ impl Validity {
         (self.from..=self.to).contains(&now)
     }
 
+    /// Whether it is over, for a host whose own certificate starts at `own_from`. A clock in 1970 finds every certificate
+    /// still to come, but the host's own shows how late it is at least.
+    pub fn has_expired(&self, now: i64, own_from: i64) -> bool {
+        !self.contains(now) && self.to < now.max(own_from)
+    }
+
     /// When the certificate was issued.
     pub fn issued(&self) -> i64 {
         (self.from + CLOCK_SLACK_S).min(self.to)

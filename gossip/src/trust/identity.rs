@@ -183,6 +183,7 @@ impl Identity {
         Ok(self.certificate.send_if_modified(|certificate| {
             let is_new = *certificate != new && new.validity.replaces(&certificate.validity, unix_s());
             if is_new {
+                self.trust.set_own_from(new.validity.from);
                 *certificate = new;
             }
             is_new
@@ -213,6 +214,7 @@ impl Identity {
         stored: &Statements,
         save: impl Fn(&Statements) -> io::Result<()> + Send + Sync + 'static,
     ) {
+        self.trust.set_own_from(self.certificate().validity.from);
         let restored = self.trust.current().restored(stored).and_then(|trust| match self.verify(&trust) {
             // Discard the statements: since they were saved, this host has received a certificate from another CA.
             Err(Untrusted::Authority) => Err(InvalidStatement::Signer),

@@ -1,6 +1,7 @@
 //! Trust state shared by the components of an agent.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
@@ -29,6 +30,8 @@ pub struct TrustStore {
     new_holders: watch::Sender<()>,
     /// Keys whose expired certificates are accepted, each with the time at which an issuer confirmed that.
     readmitted: Arc<Mutex<BTreeMap<VerifyingKey, i64>>>,
+    /// The start of this host's certificate, in seconds since 1970.
+    own_from: Arc<AtomicI64>,
 }
 
 /// The key that has a host's name. When a name gets a certificate for a new key, older keys lose it. That needs no
@@ -57,6 +60,7 @@ impl TrustStore {
             holders: Arc::default(),
             new_holders: watch::Sender::default(),
             readmitted: Arc::default(),
+            own_from: Arc::default(),
         }
     }
 
@@ -83,6 +87,10 @@ impl TrustStore {
         self.trust.subscribe()
     }
 
+    pub(super) fn set_own_from(&self, from: i64) {
+        self.own_from.store(from, Ordering::Relaxed);
+    }
+
     /// Verifies the certificate of a connection. One that is not valid yet is accepted: either this host's clock is
     /// behind, or the issuer's was ahead, and the other host needs a connection to replace it.
     pub(crate) fn admit(
@@ -98,11 +106,8 @@ impl TrustStore {
         };
 
         let host = trust.verify_when_issued(certificate, issuers)?;
-        if now < host.validity.from || self.readmitted(now).contains_key(&host.key) {
-            Ok(host)
-        } else {
-            Err(error)
-        }
+        let has_expired = host.validity.has_expired(now, self.own_from.load(Ordering::Relaxed));
+        if !has_expired || self.readmitted(now).contains_key(&host.key) { Ok(host) } else { Err(error) }
     }
 
     /// Accepts the expired certificates of a key for some minutes, because that key has this valid one too.

@@ -193,7 +193,7 @@ fn check_renewal(
     present: HostCertificate,
 ) -> Result<(), JoinRefused> {
     let now = unix_s();
-    if now > present.validity.to {
+    if present.validity.has_expired(now, identity.certificate().validity.from) {
         return waiting.check(local, identity, &present);
     }
 

@@ -22,6 +22,8 @@ const RETRY_MAX_S: i64 = 60;
 const RETRY_PART: i64 = 20;
 /// How long other hosts get to contradict this host's clock, before a certificate is replaced because of that clock.
 const CLOCK_WAIT: Duration = Duration::from_secs(6);
+/// The start of 2020. A clock before that was never set, even if no other host is there to say so.
+const PLAUSIBLE_FROM_S: i64 = 1_577_836_800;
 
 /// A request to an issuer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -58,7 +60,7 @@ pub(super) async fn renew_certificate(certificates: Certificates, handle: Handle
         premature_since = (now < validity.from).then(|| premature_since.unwrap_or_else(Instant::now));
 
         let is_premature = premature_since.is_some_and(|since| since.elapsed() >= CLOCK_WAIT);
-        let trusts_clock = handle.state.borrow().clock != ClockStanding::Doubted;
+        let trusts_clock = now >= PLAUSIBLE_FROM_S && handle.state.borrow().clock != ClockStanding::Doubted;
         let is_due =
             validity.is_overdue(now) || (trusts_clock && (is_premature || now >= validity.renewal()));
 

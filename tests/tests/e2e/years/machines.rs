@@ -6,6 +6,7 @@ use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, Toggle};
 use serde_json::json;
 use tests::calendar::{Calendar, DAY};
 use tests::findings::{break_and_repair, break_and_undo, findings, run_repair, wait_for_finding};
+use tests::wait::pause;
 use tests::{Host, Lab, eventually, lab, seconds, want};
 
 use super::region::get;
@@ -296,4 +297,37 @@ fn an_update_overrules_a_stored_setting_with_the_highest_counter_or_fails() {
         assert_eq!(a.shell("warren network update shop --forward on").code, code);
         assert_eq!(get(a, "networks/shop")["forward"], code == 0);
     }
+}
+
+#[test]
+fn a_boot_in_1970_lets_no_expired_host_in() {
+    let lab = Lab::new("epoch");
+    let calendar = Calendar::new(&lab);
+    let [issuer, expired, valid] = &hosts_on(&calendar, &lab, ["issuer", "expired", "valid"]);
+    issue_anew(&lab, expired);
+    calendar.pass(200 * DAY);
+    issue_anew(&lab, issuer);
+    issue_anew(&lab, valid);
+
+    issuer.make_issuer();
+    calendar.set_error(issuer, DAY - calendar.now_s());
+    issuer.start_agent();
+    issuer.wait_serving();
+    // By now, an issuer that believed its clock would have renewed its own certificate.
+    pause(seconds(10));
+
+    calendar.set_error(expired, -200 * DAY);
+    expired.start_agent();
+    eventually(seconds(30), "the issuer refuses the certificate", || {
+        let log = issuer.log();
+        want(log.contains("certificate expired"), log)
+    });
+    valid.start_agent();
+    wait_for_listing(issuer, "hosts", "host", &["issuer", "valid"]);
+}
+
+fn issue_anew(lab: &Lab, host: &Host) {
+    let region = lab.dir().join("region");
+    fs::remove_file(region.join(format!("{}.pem", host.name()))).unwrap();
+    host.issue(&region, &["--force", "--days", "90"]).ok();
 }
