@@ -258,6 +258,12 @@ fn show(detail: &NetworkDetail, rules: Option<ChangedRules>, out: &Output) -> Ex
     if !out.is_for_people() {
         summary.skip(1).for_each(|missing| note(&missing));
     }
+    if detail.row.internal && detail.row.forward {
+        note(&format!(
+            "{network} is internal, but lookups of public names still leave it; `warren network update {network} --forward off` \
+             stops them for all of its containers"
+        ));
+    }
     rules.map_or(ExitCode::SUCCESS, |rules| confirmed::exit_code(&rules.confirmed))
 }
 
