@@ -6,6 +6,7 @@ pub(crate) mod clocks;
 mod expiry;
 mod findings;
 pub(crate) mod holders;
+pub(crate) mod invitations;
 mod issuer;
 pub(crate) mod limits;
 mod names;

@@ -17,6 +17,8 @@ pub enum Ability {
     Internal,
     /// Describing containers for the catalog.
     Catalog,
+    /// Listing and withdrawing invitations.
+    ListInvitations,
 }
 
 impl Ability {
@@ -26,6 +28,7 @@ impl Ability {
             Ability::StableApps | Ability::ConfirmRevocations => Version::new(0, 4, 0),
             Ability::Limits => Version::new(0, 5, 0),
             Ability::Internal | Ability::Catalog => Version::new(0, 7, 0),
+            Ability::ListInvitations => Version::new(0, 8, 0),
         }
     }
 

@@ -214,7 +214,22 @@ fn region_routes() -> ApiRouter<ApiState> {
             post_with(invitations::invite, |documented| {
                 let about = "Creates a token that lets new hosts join the region.";
                 optional_body(operation("invite", about, &[Conflict, Unavailable, Timeout, Failed])(documented))
-            }),
+            })
+            .get_with(
+                invitations::list,
+                operation("listInvitations", "Lists the invitations of all issuers.", &[PermissionDenied]),
+            ),
+        )
+        .api_route(
+            "/v1/invitations/{id}/withdraw",
+            post_with(
+                invitations::withdraw,
+                operation(
+                    "withdrawInvitation",
+                    "Ends an invitation. The hosts that have joined with it stay.",
+                    &[NotFound, PermissionDenied, Unavailable, Timeout, Failed],
+                ),
+            ),
         )
         .api_route(
             "/v1/members",

@@ -68,6 +68,7 @@ impl Issuer {
             registry.spawn(renew_certificate(certificates.clone(), handle.clone()));
             registry.spawn(follow_view(certificates.clone(), handle.clone()));
         }
+        super::invitations::start(handle, registry);
         let issuer = Issuer { handle: handle.clone(), certificates };
         registry.answer(&issuer, async |issuer: Issuer, _, request| Some(issuer.issue(request).await));
         issuer

@@ -25,7 +25,9 @@ pub enum JoinRefused {
         by: Vec<HostId>,
     },
     /// The issuer has no such invitation.
-    #[error("{issuer} does not recognize the token; run `warren invite` there for a new one")]
+    #[error(
+        "{issuer} does not recognize the token, which may have been withdrawn; run `warren invite` there for a new one"
+    )]
     Unknown {
         /// The host that printed the token.
         issuer: HostId,

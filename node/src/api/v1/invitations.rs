@@ -1,4 +1,4 @@
-//! `POST /v1/invitations`.
+//! `/v1/invitations`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
-use crate::api::input::Body;
+use crate::api::input::{Body, Path};
+use crate::certificates::invitations::{self, InvitationList, InvitationRow, invitation_id};
 use crate::certificates::{InvitationTerms, limits};
 use crate::config::{GOSSIP_PORT, seed};
 use crate::error::Error;
@@ -68,6 +69,9 @@ impl Default for InvitationRequest {
 pub struct Invitation {
     /// The argument of `warren up` on a new host. Anyone with it can join the region.
     pub token: String,
+    /// The id with which it can be withdrawn.
+    #[serde(default)]
+    pub id: String,
     /// The host that issues the certificates: this one.
     #[schemars(with = "schema::HostId")]
     pub issuer: HostId,
@@ -75,6 +79,23 @@ pub struct Invitation {
     pub expires: i64,
     /// How many hosts may join.
     pub uses: usize,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(crate) struct InvitationPath {
+    /// The invitation's id.
+    id: String,
+}
+
+pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<InvitationList>, Error> {
+    invitations::list(&api.agent.handle).await.map(Json)
+}
+
+pub(crate) async fn withdraw(
+    State(api): State<ApiState>,
+    Path(InvitationPath { id }): Path<InvitationPath>,
+) -> Result<Json<InvitationRow>, Error> {
+    invitations::withdraw(&api.agent.handle, &id).await.map(Json)
 }
 
 pub(crate) async fn invite(
@@ -118,6 +139,7 @@ pub(crate) async fn invite(
     }
     Ok(Json(Invitation {
         token: invited.token.to_string(),
+        id: invitation_id(&invited.token.key().verifying_key()),
         issuer: invited.token.issuer().clone(),
         expires: invited.expires,
         uses,

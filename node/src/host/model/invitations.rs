@@ -28,6 +28,9 @@ const PREMATURE_MAX: usize = 4;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Invitations {
     open: BTreeMap<VerifyingKey, OpenInvitation>,
+    /// Kept only so that their hosts can be listed. No request is checked against them, whatever the clock says.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    withdrawn: BTreeMap<VerifyingKey, OpenInvitation>,
     /// A name belongs to its key however long the host is down.
     names: BTreeMap<HostId, VerifyingKey>,
     /// The names of removed hosts, which a new key may take. Their old keys stay in `names`, so that they can be revoked.
@@ -109,9 +112,24 @@ impl Invitations {
         self.open.insert(key, invitation);
     }
 
+    /// All invitations that are remembered.
+    pub fn all(&self) -> impl Iterator<Item = (&VerifyingKey, &OpenInvitation)> {
+        self.open.iter().chain(&self.withdrawn)
+    }
+
+    /// Ends an invitation for good.
+    pub fn withdraw(&mut self, key: &VerifyingKey) {
+        self.withdrawn.extend(self.open.remove_entry(key));
+    }
+
+    /// Whether an operator has ended an invitation.
+    pub fn is_withdrawn(&self, key: &VerifyingKey) -> bool {
+        self.withdrawn.contains_key(key)
+    }
+
     /// Whether [`forget_obsolete`](Self::forget_obsolete) would change anything.
     pub fn has_obsolete(&self, now: i64) -> bool {
-        self.open.values().any(|invitation| invitation.is_obsolete(now))
+        self.all().any(|(_, invitation)| invitation.is_obsolete(now))
             || self.readmitted.values().any(|since| !is_in_force(*since, now))
             || self.premature.values().flatten().any(|period| period.to < now)
     }
@@ -119,6 +137,7 @@ impl Invitations {
     /// Forgets old invitations and readmissions, and those of a wrong clock.
     pub fn forget_obsolete(&mut self, now: i64) {
         self.open.retain(|_, invitation| !invitation.is_obsolete(now));
+        self.withdrawn.retain(|_, invitation| !invitation.is_obsolete(now));
         self.readmitted.retain(|_, since| is_in_force(*since, now));
 
         for periods in self.premature.values_mut() {
@@ -383,6 +402,19 @@ mod tests {
         invitations.forget_obsolete(NOW + 60 + KEPT_S);
         let forgotten = refused(&mut invitations, &request(1, "b", 2), NOW + 60 + KEPT_S);
         assert!(matches!(forgotten, JoinRefused::Unknown { .. }), "{forgotten}");
+    }
+
+    #[test]
+    fn no_clock_brings_a_withdrawn_invitation_back() {
+        let mut invitations = invitations(5);
+        invitations.withdraw(&VerifyingKey([1; 32]));
+
+        for now in [NOW, 0, NOW, 2 * NOW, NOW] {
+            invitations.forget_obsolete(now);
+            invitations = serde_json::from_str(&serde_json::to_string(&invitations).unwrap()).unwrap();
+            let refusal = redeem(&mut invitations, &request(1, "b", 2), now).unwrap_err();
+            assert!(matches!(refusal, JoinRefused::Unknown { .. }) && !invitations.is_inviting(now));
+        }
     }
 
     #[test]
