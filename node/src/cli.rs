@@ -77,10 +77,10 @@ enum RootCommand {
     /// Manage the certificates of a region and its hosts, or expel a host
     #[command(subcommand)]
     Region(region::RegionCommand),
-    /// Print a token that lets a new host join the region
+    /// Print a token that lets a new host join the region; list or withdraw tokens
     #[command(
         long_about = "Print a token that lets a new host join the region: `warren up TOKEN`.\n\nAnyone with the token \
-                      can join until it is used or expires, so treat it like a password. Only hosts that can issue \
+                      can join until it is used, expires or is withdrawn, so treat it like a password. Only hosts that can issue \
                       certificates print tokens; on any other host, the error lists those that can."
     )]
     Invite(invite::InviteArgs),

@@ -1,9 +1,12 @@
 //! `warren invite`.
 
+mod existing;
+
 use std::process::ExitCode;
 
 use gossip::id::{HostId, IdOrName, NetworkId};
 
+use self::existing::InviteCommand;
 use super::output::Output;
 use super::region::replace::Replacement;
 use crate::api::{Invitation, InvitationRequest};
@@ -13,6 +16,8 @@ use crate::text::{count, duration};
 
 #[derive(Debug, clap::Args)]
 pub struct InviteArgs {
+    #[command(subcommand)]
+    command: Option<InviteCommand>,
     /// How long the token is valid: such as 90m, 1h30m or 2d, up to 30d
     #[arg(long, default_value = "1h", value_parser = seconds)]
     ttl: u64,
@@ -55,6 +60,10 @@ impl LimitArgs {
 }
 
 pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode, Error> {
+    if let Some(command) = &args.command {
+        return existing::run(client, command, out);
+    }
+
     let request = InvitationRequest {
         ttl_s: args.ttl,
         uses: args.uses,

@@ -5,6 +5,7 @@ mod anywhere;
 mod certificates;
 mod drain;
 mod hosts;
+mod invitations;
 mod lines;
 mod months;
 mod moves;

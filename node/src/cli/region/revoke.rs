@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::signing;
 use crate::api::{ConfirmedRevocation, RegionDetail, RevokedKey};
+use crate::certificates::invitations::{InvitationList, InvitationState};
 use crate::certificates::statements::{hosts_losing_trust, revoke};
 use crate::cli::confirmed;
 use crate::cli::output::{self, Output};
@@ -33,6 +34,8 @@ pub struct RevokeArgs {
 struct Revoked<'a> {
     revoked: &'a HostId,
     hosts_to_rejoin: &'a [HostId],
+    /// The ids of the invitations that the host has used, and could use again.
+    open_invitations: Vec<&'a str>,
     #[serde(flatten)]
     spread: Option<&'a ConfirmedRevocation>,
 }
@@ -82,7 +85,14 @@ fn report(
             Err(error) if error.kind == ErrorKind::NotFound => None,
             spread => Some(spread?),
         };
-    out.one(&Revoked { revoked: host, hosts_to_rejoin, spread: spread.as_ref() }, host.as_str(), || {
+
+    // An older agent has no such list.
+    let mut open: InvitationList = client.get("/v1/invitations").unwrap_or_default();
+    open.invitations.retain(|row| row.state == InvitationState::Open && row.used_by.contains(host));
+    let open_invitations = open.invitations.iter().map(|row| row.id.as_str()).collect();
+
+    let revoked = Revoked { revoked: host, hosts_to_rejoin, open_invitations, spread: spread.as_ref() };
+    out.one(&revoked, host.as_str(), || {
         let what = format!("revoked {host}");
         let mut lines =
             spread.as_ref().map(|spread| confirmed::lines(&what, &spread.hosts)).unwrap_or(vec![what]);
@@ -93,6 +103,8 @@ fn report(
         );
         lines
     });
+    note_open_invitations(host, &open);
+
     let Some(ConfirmedRevocation { confirmed, away, older, .. }) = &spread else {
         output::note(
             "this host's agent is too old to ask for confirmations; check `warren region show` on the other hosts",
@@ -121,4 +133,17 @@ fn report(
         );
     }
     Ok(ExitCode::from(if *confirmed { 0 } else { 7 }))
+}
+
+fn note_open_invitations(host: &HostId, open: &InvitationList) {
+    for row in &open.invitations {
+        let id = &row.id;
+        output::note(&format!(
+            "{host} can join again with its token, until you run `warren invite rm {id}`; `warren invite ls {id}` lists all \
+             hosts that have used that token"
+        ));
+    }
+    for gap in &open.gaps {
+        output::note(&format!("{host} may still have a token that works: {}", gap.reason));
+    }
 }
