@@ -5,6 +5,7 @@
 //! | what a host tells about its containers | `description`, `local` |
 //! | who reads the catalog, and how their host collects the descriptions | `readers`, `fetch`, `sources` |
 //! | which containers are listed, and why others are not | `listing`, `findings`, `report` |
+//! | how the stacks of two hosts stay apart in one Traefik | `traefik` |
 //! | the socket and Docker's protocol | `docker_api` |
 //! | the step of a drain that waits for proxies | `proxies` |
 
@@ -23,6 +24,7 @@ mod shared;
 mod sources;
 #[cfg(test)]
 mod tests;
+pub(crate) mod traefik;
 
 use std::path::Path;
 use std::sync::Arc;

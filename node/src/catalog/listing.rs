@@ -5,12 +5,15 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gossip::View;
-use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord};
 
 use super::description::{ContainerDescription, HealthStatus, Withholding};
 use super::sources::{LabelSource, SourceFault};
+use super::traefik::config::{TraefikConfig, TraefikContainer};
+use super::traefik::separation::added_labels;
 use crate::host::allocation::{Ledger, MemberKey};
+use crate::host::model::RuntimeLabels;
 use crate::host::projection::Readiness;
 
 /// The containers in the networks of this host's readers.
@@ -27,7 +30,10 @@ pub(super) struct Listing {
 #[derive(Clone, PartialEq)]
 pub(super) struct ListedContainer {
     pub(super) host: HostId,
+    app: AppId,
     pub(super) description: Arc<ContainerDescription>,
+    /// They keep it apart from other hosts' containers that use the same names.
+    pub(super) added_labels: RuntimeLabels,
     pub(super) endpoints: Vec<ListedEndpoint>,
 }
 
@@ -92,7 +98,17 @@ impl Listing {
                 listing.omissions.insert(member.key.clone(), omission);
             }
         }
+
+        listing.separate_hosts();
         listing
+    }
+
+    fn separate_hosts(&mut self) {
+        let containers: Vec<_> = self.containers.values().map(ListedContainer::for_traefik).collect();
+        let added = added_labels(&containers);
+        for (container, labels) in self.containers.values_mut().zip(added) {
+            container.added_labels = labels;
+        }
     }
 
     /// The members of the listed networks. The first to claim a container's id keeps it, so the most trusted hosts come first.
@@ -155,7 +171,9 @@ impl Listing {
 
             let listed = self.containers.entry(description.id.clone()).or_insert_with(|| ListedContainer {
                 host: member.key.host.clone(),
+                app: member.record.app,
                 description: description.clone(),
+                added_labels: RuntimeLabels::new(),
                 endpoints: Vec::with_capacity(1),
             });
             if listed.host != member.key.host {
@@ -231,10 +249,22 @@ impl ListedContainer {
         self.endpoints.iter().map(|endpoint| endpoint.health).min().flatten()
     }
 
-    /// Its shared labels, and one with its host.
+    pub(super) fn for_traefik(&self) -> TraefikContainer<'_> {
+        let description = &*self.description;
+        TraefikContainer {
+            host: &self.host,
+            app: self.app,
+            description,
+            config: TraefikConfig::of(description),
+        }
+    }
+
+    /// Its shared labels, the added ones, and one with its host.
     pub(super) fn labels(&self) -> BTreeMap<&str, &str> {
-        let shared = self.description.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let mut labels = BTreeMap::from_iter(shared);
+        let mut labels = BTreeMap::new();
+        for (key, value) in self.description.labels.iter().chain(&self.added_labels) {
+            labels.insert(key.as_str(), value.as_str());
+        }
         labels.insert("warren.host", self.host.as_str());
         labels
     }

@@ -128,4 +128,5 @@ fn has_same_routes(old: &ListedContainer, new: &ListedContainer) -> bool {
     old_addresses.eq(new.endpoints.iter().map(|endpoint| endpoint.address))
         && old.description.name == new.description.name
         && old.description.labels == new.description.labels
+        && old.added_labels == new.added_labels
 }

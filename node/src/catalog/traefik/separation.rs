@@ -1,0 +1,124 @@
+//! Keeps a router from reaching another host's container that only shares the name of its service. Such a router gets a copy of
+//! the service, with just the containers that it is meant for. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::config::{ObjectName, TraefikContainer, TraefikRoute};
+use crate::host::model::RuntimeLabels;
+
+/// The containers that use the name of one service, by their positions.
+#[derive(Default)]
+struct SharedService<'a> {
+    servers: Vec<usize>,
+    routes: BTreeMap<TraefikRoute, Vec<ContainerRouter<'a>>>,
+}
+
+struct ContainerRouter<'a> {
+    position: usize,
+    name: &'a ObjectName,
+}
+
+/// The labels to add to each container.
+pub(in crate::catalog) fn added_labels(containers: &[TraefikContainer<'_>]) -> Vec<RuntimeLabels> {
+    let mut added = vec![RuntimeLabels::new(); containers.len()];
+    for (name, service) in services(containers) {
+        for routers in service.routes.values() {
+            let servers = meant_servers(containers, &service.servers, routers);
+            if servers.is_empty() || servers.len() == service.servers.len() {
+                continue;
+            }
+
+            let router_name =
+                routers.iter().map(|router| &router.name.name).min().expect("a route has a router");
+            let copy =
+                ObjectName { protocol: name.protocol, name: format!("{}-for-{router_name}", name.name) };
+            for position in servers {
+                add_copy(&containers[position], &name, &copy, &mut added[position]);
+            }
+            for router in routers {
+                let key = service_key(&containers[router.position], router.name);
+                added[router.position].insert(key, copy.name.clone());
+            }
+        }
+    }
+    added
+}
+
+fn services<'a>(containers: &'a [TraefikContainer<'_>]) -> BTreeMap<ObjectName, SharedService<'a>> {
+    let mut services = BTreeMap::<ObjectName, SharedService<'_>>::new();
+    for (position, TraefikContainer { config, .. }) in containers.iter().enumerate() {
+        if config.is_enabled == Some(false) {
+            continue;
+        }
+
+        for name in config.services.keys() {
+            services.entry(name.clone()).or_default().servers.push(position);
+        }
+        for name in config.routers.keys() {
+            let route = config.route(name);
+            if let Some(service) = route.service.clone() {
+                let routers = services.entry(service).or_default().routes.entry(route).or_default();
+                routers.push(ContainerRouter { position, name });
+            }
+        }
+    }
+    services
+}
+
+/// The servers on the hosts that have one of these routers. An app without routers of its own counts with all its replicas.
+fn meant_servers(
+    containers: &[TraefikContainer<'_>],
+    servers: &[usize],
+    routers: &[ContainerRouter<'_>],
+) -> Vec<usize> {
+    let hosts: BTreeSet<_> = routers.iter().map(|router| containers[router.position].host).collect();
+    let mut near: Vec<_> = servers.iter().map(|position| &containers[*position]).collect();
+    near.retain(|server| hosts.contains(server.host) && !has_router(server));
+
+    let mut meant = Vec::new();
+    for position in servers {
+        let server = &containers[*position];
+        if hosts.contains(server.host)
+            || (!has_router(server) && near.iter().any(|other| other.is_same_app(server)))
+        {
+            meant.push(*position);
+        }
+    }
+    meant
+}
+
+fn has_router(container: &TraefikContainer<'_>) -> bool {
+    container.config.routers.values().any(|options| !options.is_empty())
+}
+
+fn add_copy(
+    container: &TraefikContainer<'_>,
+    service: &ObjectName,
+    copy: &ObjectName,
+    added: &mut RuntimeLabels,
+) {
+    let options = &container.config.services[service];
+    for (option, value) in options {
+        added.insert(copy.label("services", option), (*value).to_owned());
+    }
+    if options.is_empty() {
+        // A service needs some label. An empty port leaves the choice to Traefik.
+        for name in [service, copy] {
+            added.insert(name.label("services", "loadbalancer.server.port"), String::new());
+        }
+    }
+
+    // With a second service, Traefik no longer guesses that of a router.
+    for (router, options) in &container.config.routers {
+        let is_guessed = options.get("service").is_none_or(|name| name.is_empty());
+        if is_guessed && container.config.route(router).service.as_ref() == Some(service) {
+            added.entry(service_key(container, router)).or_insert_with(|| service.name.clone());
+        }
+    }
+}
+
+/// The key of the label that names a router's service, in the container's own spelling.
+fn service_key(container: &TraefikContainer<'_>, router: &ObjectName) -> String {
+    let key = router.label("routers", "service");
+    container.description.labels.keys().find(|own| own.eq_ignore_ascii_case(&key)).cloned().unwrap_or(key)
+}
