@@ -1,13 +1,14 @@
 //! What is missing from the catalog, and what to do about it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::HostId;
 
-use super::listing::Omission;
-use super::readers::reading_hosts;
+use super::listing::{ListedContainer, Listing, Omission};
+use super::readers::{members_of, reading_hosts};
 use super::shared::Catalog;
 use super::sources::SourceFault;
+use super::traefik::conflicts;
 use crate::agent::AgentState;
 use crate::finding::Finding;
 use crate::host::projection::Readiness;
@@ -94,7 +95,22 @@ pub(super) fn all(catalog: &Catalog, state: &AgentState) -> Vec<Finding> {
             findings.push(missing_container(&format!("{} on {}", key.member, key.host), advice));
         }
     }
+
+    // Several proxies may see the same containers.
+    let mut reported = BTreeSet::new();
+    for cookie in catalog.readers.proxies() {
+        let found = of_proxy(state, &listing, cookie).into_iter();
+        findings
+            .extend(found.filter(|finding| reported.insert(format!("{} {}", finding.code, finding.subject))));
+    }
     findings
+}
+
+/// What goes wrong in the proxy with this namespace.
+fn of_proxy(state: &AgentState, listing: &Listing, cookie: u64) -> Vec<Finding> {
+    let networks = members_of(&state.journal, cookie).map(|entry| entry.network).collect();
+    let containers: Vec<_> = listing.visible(&networks).collect();
+    conflicts::findings(containers.iter().map(ListedContainer::for_traefik).collect())
 }
 
 /// This host's containers that a reader misses.

@@ -1,4 +1,5 @@
 //! What Traefik makes of labels. Its names are global, but people have chosen them for one host.
 
 pub(super) mod config;
+pub(super) mod conflicts;
 pub(super) mod separation;

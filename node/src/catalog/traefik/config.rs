@@ -105,6 +105,30 @@ impl<'a> TraefikConfig<'a> {
         }
     }
 
+    pub(in crate::catalog) fn has_middlewares(&self) -> bool {
+        !self.middlewares.is_empty()
+    }
+
+    /// Whether it defines middlewares, and none of its labels' routers leads to the container itself.
+    pub(in crate::catalog) fn only_has_middlewares(&self) -> bool {
+        let declared = self.routers.iter().filter(|(_, options)| !options.is_empty());
+        let mut services = declared.filter_map(|(router, _)| self.route(router).service);
+        self.has_middlewares() && services.all(|service| !self.services.contains_key(&service))
+    }
+
+    /// The middlewares from labels that its routers and chains refer to.
+    pub(super) fn used_middlewares(&self) -> impl Iterator<Item = ObjectName> {
+        let mut used = Vec::new();
+        for (user, options) in self.routers.iter().chain(&self.middlewares) {
+            let Some(list) = options.get("middlewares").or(options.get("chain.middlewares")) else {
+                continue;
+            };
+            let references = list.split(',').map(str::trim).filter(|name| !name.is_empty());
+            used.extend(references.filter_map(|name| user.referring_to(name)));
+        }
+        used.into_iter()
+    }
+
     /// What one of its routers does.
     pub(super) fn route(&self, router: &ObjectName) -> TraefikRoute {
         let mut options = comparable(&self.routers[router]);
