@@ -92,7 +92,7 @@ impl Listing {
             let added = if has_lost || !is_in_subnet {
                 Err(Omission::AddressLost)
             } else {
-                listing.add(member, &members, previous)
+                listing.add(member, &members, previous, here)
             };
             if let Err(omission) = added {
                 listing.omissions.insert(member.key.clone(), omission);
@@ -144,9 +144,11 @@ impl Listing {
         member: &CatalogMember<'_>,
         all: &[CatalogMember<'_>],
         previous: &Listing,
+        here: &HostId,
     ) -> Result<(), Omission> {
         let health = match member.readiness {
             Readiness::Serving => None,
+            Readiness::Starting | Readiness::HostDrained if member.configures_others(here) => None,
             Readiness::Starting | Readiness::Pending => Some(HealthStatus::Starting),
             Readiness::Unhealthy => Some(HealthStatus::Unhealthy),
             Readiness::Drained if member.was_routed(previous) && member.awaits_successor(all) => None,
@@ -204,6 +206,20 @@ impl Listing {
 }
 
 impl CatalogMember<'_> {
+    /// Whether it is listed for its middlewares, which other containers' routes need even while it takes no connections.
+    fn configures_others(&self, here: &HostId) -> bool {
+        let own_readiness = Readiness::of_member(self.record.state, &self.record.discovery);
+        if !matches!(own_readiness, Readiness::Serving | Readiness::Starting) {
+            return false;
+        }
+
+        let mut configs = self.containers.iter().map(|container| TraefikConfig::of(container));
+        if self.record.discovery.reads_catalog && self.key.host == *here {
+            return configs.any(|config| config.has_middlewares());
+        }
+        !self.containers.is_empty() && configs.all(|config| config.only_has_middlewares())
+    }
+
     /// Whether proxies have used this drained member until now. One that has left never returns.
     fn was_routed(&self, previous: &Listing) -> bool {
         previous.containers_of(&self.key).any(|container| container.health() <= Some(HealthStatus::Healthy))
