@@ -8,10 +8,13 @@ use super::listing::{ListedContainer, Listing, Omission};
 use super::readers::{members_of, reading_hosts};
 use super::shared::Catalog;
 use super::sources::SourceFault;
+use super::traefik::config::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::traefik::conflicts;
 use crate::agent::AgentState;
-use crate::finding::Finding;
+use crate::config::CatalogSettings;
+use crate::finding::{Finding, Impact};
 use crate::host::projection::Readiness;
+use crate::text::some_names;
 
 /// Why something is not listed, for people.
 pub(super) struct ListingAdvice {
@@ -99,7 +102,7 @@ pub(super) fn all(catalog: &Catalog, state: &AgentState) -> Vec<Finding> {
     // Several proxies may see the same containers.
     let mut reported = BTreeSet::new();
     for cookie in catalog.readers.proxies() {
-        let found = of_proxy(state, &listing, cookie).into_iter();
+        let found = of_proxy(catalog, state, &listing, cookie).into_iter();
         findings
             .extend(found.filter(|finding| reported.insert(format!("{} {}", finding.code, finding.subject))));
     }
@@ -107,10 +110,58 @@ pub(super) fn all(catalog: &Catalog, state: &AgentState) -> Vec<Finding> {
 }
 
 /// What goes wrong in the proxy with this namespace.
-fn of_proxy(state: &AgentState, listing: &Listing, cookie: u64) -> Vec<Finding> {
+fn of_proxy(catalog: &Catalog, state: &AgentState, listing: &Listing, cookie: u64) -> Vec<Finding> {
     let networks = members_of(&state.journal, cookie).map(|entry| entry.network).collect();
     let containers: Vec<_> = listing.visible(&networks).collect();
-    conflicts::findings(containers.iter().map(ListedContainer::for_traefik).collect())
+    let mut findings = conflicts::findings(containers.iter().map(ListedContainer::for_traefik).collect());
+
+    let inode = members_of(&state.journal, cookie).next().map(|entry| entry.inode);
+    for proxy in
+        catalog.local.containers.borrow().values().flatten().filter(|local| Some(local.inode) == inode)
+    {
+        for key in &proxy.referred_labels {
+            findings.extend(unshared_label(&proxy.description.name, key, listing, &containers));
+        }
+    }
+    findings
+}
+
+/// A proxy takes a label that is not shared for one that is not set.
+fn unshared_label(
+    proxy: &str,
+    key: &str,
+    listing: &Listing,
+    containers: &[ListedContainer],
+) -> Option<Finding> {
+    if [COMPOSE_PROJECT, COMPOSE_SERVICE, "warren.host"].contains(&key) {
+        return None;
+    }
+
+    let mut hosts: BTreeSet<&HostId> = containers.iter().map(|container| &container.host).collect();
+    hosts.retain(|host| match listing.shared_labels.get(*host) {
+        Some(labels) => !CatalogSettings { labels: labels.clone(), ..CatalogSettings::default() }.shares(key),
+        None => {
+            let is_seen =
+                containers.iter().any(|of| of.host == **host && of.description.labels.contains_key(key));
+            !is_seen && !CatalogSettings::default().shares(key)
+        }
+    });
+    let first = *hosts.first()?;
+
+    let mut labels =
+        listing.shared_labels.get(first).cloned().unwrap_or_else(|| CatalogSettings::default().labels);
+    labels.push(key.to_owned());
+    let what = format!(
+        "the proxy {proxy} depends on the label {key}, but does not get it from {}, so it may publish containers that it should skip",
+        some_names(&hosts)
+    );
+    let mut fix = format!(
+        "On each of these hosts, add the label under [catalog] in /etc/warren/agent.toml, as in `labels = {labels:?}`, and run `warren up`"
+    );
+    if hosts.iter().any(|host| !listing.shared_labels.contains_key(*host)) {
+        fix += ". If the finding stays, upgrade warren there";
+    }
+    Some(Finding::problem("catalog-label-unshared", Impact::Security, key, what, fix))
 }
 
 /// This host's containers that a reader misses.

@@ -25,6 +25,8 @@ pub(super) struct Listing {
     /// The members of which a container is not listed.
     pub(super) omissions: BTreeMap<MemberKey, Omission>,
     pub(super) faults: BTreeMap<HostId, SourceFault>,
+    /// The setting `catalog.labels` of the hosts that tell it.
+    pub(super) shared_labels: BTreeMap<HostId, Vec<String>>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -77,7 +79,11 @@ impl Listing {
     ) -> Listing {
         let faults =
             sources.iter().filter_map(|(host, source)| Some((host.clone(), source.fault?))).collect();
-        let mut listing = Listing { networks, faults, ..Listing::default() };
+        let shared_labels = sources
+            .iter()
+            .filter_map(|(host, source)| Some((host.clone(), source.shared_labels.clone()?)))
+            .collect();
+        let mut listing = Listing { networks, faults, shared_labels, ..Listing::default() };
         let members = listing.members(view, here, sources);
 
         // The ledger covers the whole region, and is needed only after a partition.

@@ -47,6 +47,8 @@ pub(super) struct Descriptions {
     pub(super) has_more: bool,
     /// Whether the asking host is limited, and not named in the settings.
     pub(super) is_refused: bool,
+    /// The setting `catalog.labels`. None from an agent of 0.7.0.
+    pub(super) shared_labels: Option<Vec<String>>,
 }
 
 /// My containers have changed since you last asked.
@@ -71,6 +73,8 @@ pub(crate) struct LocalContainer {
     pub(crate) description: Arc<ContainerDescription>,
     /// The keys of the labels that the settings do not share.
     pub(crate) unshared_labels: Vec<String>,
+    /// If it is a proxy, the keys of the labels by which it chooses or names containers.
+    pub(crate) referred_labels: BTreeSet<String>,
 }
 
 /// The containers of this host's runtimes.
@@ -125,7 +129,8 @@ impl LocalCatalog {
         }
 
         let journal = self.handle.state.borrow().journal.clone();
-        let mut answer = Descriptions::default();
+        let mut answer =
+            Descriptions { shared_labels: Some(self.settings.labels.clone()), ..Descriptions::default() };
         let mut bytes = 0;
         for (member, containers) in self.by_member(&journal) {
             let Some(known_digest) = request.0.get(&member) else { continue };

@@ -27,10 +27,13 @@ pub(super) enum SourceFault {
     Silent,
 }
 
-/// One host. Only the descriptions outlast the agent.
+/// One host. Only its answers outlast the agent.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct LabelSource {
     pub(super) descriptions: BTreeMap<MemberId, MemberDescription>,
+    /// Its setting `catalog.labels`, if it tells that.
+    #[serde(default)]
+    pub(super) shared_labels: Option<Vec<String>>,
     #[serde(skip)]
     pub(super) fault: Option<SourceFault>,
     #[serde(skip)]
@@ -104,6 +107,7 @@ impl LabelSource {
 
         self.schedule.failing_since = None;
         self.fault = answer.is_refused.then_some(SourceFault::Refuses);
+        self.shared_labels = answer.shared_labels;
         if answer.is_refused {
             self.descriptions.clear();
         }

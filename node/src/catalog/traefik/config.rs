@@ -7,8 +7,8 @@ use gossip::id::{AppId, HostId};
 
 use crate::catalog::description::ContainerDescription;
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(in crate::catalog) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(in crate::catalog) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const PROTOCOLS: [&str; 3] = ["http", "tcp", "udp"];
 
 /// The name of a router, a service or a middleware.

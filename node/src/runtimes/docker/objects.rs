@@ -1,6 +1,6 @@
 //! Networks and containers as Docker's API describes them, without the fields that warren does not use. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use crate::catalog::traefik::constraints::referred_labels;
 use crate::host::model::RuntimeLabels;
 use crate::text::shell_word;
 
@@ -138,9 +139,22 @@ pub struct Container {
     network_settings: ContainerNetworks,
     #[serde(default, deserialize_with = "or_default")]
     mounts: Vec<ContainerMount>,
+    #[serde(default, rename = "Args", deserialize_with = "only_referred_labels")]
+    labels_in_arguments: BTreeSet<String>,
+}
+
+/// Commands and environments hold secrets, so nothing else of them is kept.
+fn only_referred_labels<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeSet<String>, D::Error> {
+    let texts: Vec<String> = or_default(from)?;
+    Ok(referred_labels(&texts))
 }
 
 impl Container {
+    /// If it is a proxy, the keys of the labels that its command or environment refers to.
+    pub fn referred_labels(&self) -> BTreeSet<String> {
+        &self.labels_in_arguments | &self.config.labels_in_environment
+    }
+
     /// Its name, as people write it.
     pub fn name(&self) -> &str {
         self.name.trim_start_matches('/')
@@ -298,6 +312,8 @@ impl EndpointSettings {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerConfig {
     stop_signal: Value,
+    #[serde(rename = "Env", deserialize_with = "only_referred_labels")]
+    labels_in_environment: BTreeSet<String>,
     #[serde(deserialize_with = "or_default")]
     exposed_ports: BTreeMap<String, IgnoredAny>,
     /// Its labels. A container's include those of its image.

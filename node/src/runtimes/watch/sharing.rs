@@ -49,6 +49,7 @@ impl LabelSharing<'_> {
             inode,
             description: Arc::new(description),
             unshared_labels,
+            referred_labels: container.referred_labels(),
         }
     }
 
