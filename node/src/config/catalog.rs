@@ -23,7 +23,7 @@ pub struct CatalogSettings {
 
 impl Default for CatalogSettings {
     fn default() -> CatalogSettings {
-        let labels = ["traefik.*", "caddy*", "prometheus.*"];
+        let labels = ["traefik.*", "caddy*", "prometheus*"];
         CatalogSettings { labels: labels.map(str::to_owned).into(), limited_hosts: Vec::new() }
     }
 }

@@ -58,8 +58,19 @@ impl LabelSharing<'_> {
         for (key, value) in all {
             let is_wanted =
                 self.settings.shares(key) || [COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key.as_str());
-            if is_wanted && self.may_share(key, value)? {
-                shared.insert(key.clone(), value.clone());
+            if !is_wanted {
+                continue;
+            }
+
+            // 0.7.0 did not share `prometheus-job` and its like. An image that has one must not lose its routes over it.
+            let is_optional = key
+                .to_ascii_lowercase()
+                .strip_prefix("prometheus")
+                .is_some_and(|rest| !rest.starts_with('.'));
+            match self.may_share(key, value) {
+                Ok(true) => _ = shared.insert(key.clone(), value.clone()),
+                Err(reason) if !is_optional => return Err(reason),
+                Ok(false) | Err(_) => {}
             }
         }
 

@@ -22,7 +22,9 @@ fn a_reader_sees_only_its_networks_and_only_shared_labels() {
     serve(
         &shop.docker,
         "blog",
-        &format!("--network shop -l traefik.enable=true -l caddy_0=blog.test {secrets}"),
+        &format!(
+            "--network shop -l traefik.enable=true -l caddy_0=blog.test -l prometheus-job=blog {secrets}"
+        ),
     );
     serve(&shop.docker, "vault", "--network bank");
     serve(&shop.docker, "plain", "-l traefik.enable=true");
@@ -44,7 +46,7 @@ fn a_reader_sees_only_its_networks_and_only_shared_labels() {
     );
     CatalogClient::new(&shop.other, teller.netns()).wait_for(&["blog", "vault"]);
 
-    let labels = json!({ "traefik.enable": "true", "caddy_0": "blog.test", "warren.host": "b" });
+    let labels = json!({ "traefik.enable": "true", "caddy_0": "blog.test", "prometheus-job": "blog", "warren.host": "b" });
     assert_eq!(catalog.list()[0]["Labels"], labels);
     for path in ["containers/json?all=1", "containers/blog/json", "networks", "info"] {
         let response = catalog.call(&format!("GET /{path}"));
@@ -116,6 +118,12 @@ fn a_container_is_listed_with_all_shared_labels_or_not_at_all() {
     assert!(shop.other.shell("warren catalog undecided").stdout.contains("its image sets some"));
     shop.run("rm -f undecided").ok();
     wait_for_no_finding(&shop.host, "catalog-container-missing", seconds(20));
+
+    shop.run(&format!("create --name exporter -l prometheus-job=image {IMAGE} sleep 1000")).ok();
+    shop.run("commit exporter exporter").ok();
+    shop.run("run -d --name metrics --network shop exporter").ok();
+    catalog.wait_for(&["ignore", "large", "metrics", "share"]);
+    assert!(!catalog.call("GET /containers/metrics/json").body.contains("prometheus-job"));
 }
 
 #[test]
