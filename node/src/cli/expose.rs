@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use gossip::id::{AppId, DomainName, IdOrName, NetworkId};
 
 use super::forward::commands::{self, ForwardSubcommand};
-use super::forward::syntax::ExposedTargets;
-use super::output::Output;
+use super::forward::syntax::{ExposedTarget, ExposedTargets};
+use super::output::{Output, note};
 use crate::client::Client;
 use crate::error::Error;
 use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
@@ -69,8 +69,11 @@ pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, 
     }
 
     let app = args.name.expect("clap requires the name");
+    let targets: Vec<_> = args.targets.into_iter().flat_map(|list| list.0).collect();
+    note_bare_port(&targets);
+
     let mut ports = Vec::new();
-    for target in args.targets.into_iter().flat_map(|list| list.0) {
+    for target in targets {
         ports.push(ForwardedPort {
             listen: PortAddress::at(&app, target.port),
             target: target.address,
@@ -90,4 +93,20 @@ pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, 
         beside_containers: args.beside_containers,
     };
     commands::start(client, forward, args.detach, out)
+}
+
+/// `nas.lan:445 22` reads like two ports of the NAS, but opens one of this host.
+fn note_bare_port(targets: &[ExposedTarget]) {
+    let bare = targets.iter().find(|target| target.is_bare).map(|target| &target.address);
+    let remote = targets.iter().map(|target| &target.address).find(|address| !address.is_loopback());
+
+    if let Some(own @ PortAddress::Ip { port, .. }) = bare
+        && let Some(PortAddress::Ip { host, .. }) = remote
+    {
+        let other = PortAddress::at(host, *port);
+        note(&format!(
+            "{port} without an address exposes this host's own port {port}, not that of {host}. Write {own} if you mean that; \
+             otherwise remove the name with `warren expose rm`, and write {other}"
+        ));
+    }
 }

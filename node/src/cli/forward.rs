@@ -46,7 +46,7 @@ pub struct ForwardArgs {
     /// The private network, by name or id
     #[arg(long, required = true)]
     network: Option<IdOrName<NetworkId>>,
-    /// Where connections go, such as api:3000 or dns:53/udp. 8080=api:3000 is short for --listen
+    /// Where connections go, such as api:3000, web:80,443 or dns:53/udp. 8080=api:3000 is short for --listen
     #[arg(value_name = "NAME:PORT", required = true)]
     targets: Vec<ForwardTarget>,
     /// A port, an address with a port, or the path of a Unix socket [default: the same port on 127.0.0.1]
@@ -97,16 +97,29 @@ fn ports(args: &ForwardArgs) -> Result<Vec<ForwardedPort>, Error> {
 
     let mut ports = Vec::new();
     for target in &args.targets {
-        let address = PortAddress::at(&target.name, target.port);
-        let listen = match args.listen.as_ref().or(target.listen.as_ref()) {
-            None => PortAddress::at(Ipv4Addr::LOCALHOST, target.port),
-            Some(listen) if listen.is_udp.is_some_and(|is_udp| is_udp != target.is_udp) => {
-                return Err(Error::invalid(format!("{address} and its listener have different protocols"))
+        let listen = args.listen.as_ref().or(target.listen.as_ref());
+        if listen.is_some() && target.ports.len() > 1 {
+            return Err(Error::invalid(format!(
+                "one listener cannot lead to several ports of {}",
+                target.name
+            ))
+            .hint("write each as an argument of its own, such as 8080=web:80 8443=web:443"));
+        }
+
+        for port in &target.ports {
+            let address = PortAddress::at(&target.name, port.number);
+            let listen = match listen {
+                None => PortAddress::at(Ipv4Addr::LOCALHOST, port.number),
+                Some(listen) if listen.is_udp.is_some_and(|is_udp| is_udp != port.is_udp) => {
+                    return Err(Error::invalid(format!(
+                        "{address} and its listener have different protocols"
+                    ))
                     .hint(format!("name the protocol only at the target, such as {address}/udp")));
-            }
-            Some(listen) => listen.address(args.public),
-        };
-        ports.push(ForwardedPort { listen, target: address, udp: target.is_udp });
+                }
+                Some(listen) => listen.address(args.public),
+            };
+            ports.push(ForwardedPort { listen, target: address, udp: port.is_udp });
+        }
     }
     Ok(ports)
 }

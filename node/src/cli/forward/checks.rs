@@ -16,7 +16,7 @@ use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 use crate::host::policy::RuleMode;
 use crate::host::projection::ula;
 
-const PORTS_MAX: usize = 64;
+pub(super) const PORTS_MAX: usize = 64;
 /// Amazon's metadata service, which hands out the host's credentials. Its IPv4 address is link-local.
 const METADATA_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 /// Whoever reaches a socket of these programs is root on the host.

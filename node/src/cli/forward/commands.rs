@@ -10,6 +10,7 @@ use serde_json::json;
 use super::checks::check_form;
 use super::process::{ForwardProcess, StartReason};
 use super::ssh_session::is_broken_pipe;
+use super::syntax::first_port;
 use crate::api::NetworkDetail;
 use crate::cli::output::{Output, note};
 use crate::client::Client;
@@ -110,9 +111,12 @@ fn cells(row: &ForwardRow) -> Vec<String> {
 
 fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Result<&'r ForwardRow, Error> {
     let mut matches = Vec::new();
-    for row in rows {
-        if row.id == name || row.forward.ports.iter().any(|port| has_name(port, name)) {
-            matches.push(row);
+    let plain = first_port(name).to_ascii_lowercase();
+    for spelling in [name, &plain, &plain.replace("localhost:", "127.0.0.1:")] {
+        if matches.is_empty() {
+            matches.extend(rows.iter().filter(|row| {
+                row.id == spelling || row.forward.ports.iter().any(|port| has_name(port, spelling))
+            }));
         }
     }
 

@@ -1,12 +1,15 @@
 //! Reads listeners and targets, also in the forms of other tools.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use gossip::id::DomainName;
 use hickory_proto::rr::Name;
 
+use super::checks::PORTS_MAX;
 use crate::host::model::PortAddress;
 
 const LISTEN_FORMS: &str = "use a port, an address such as 127.0.0.1:8080, or a path such as /run/api.sock";
@@ -42,12 +45,90 @@ fn unix_socket(text: &str) -> Option<PortAddress> {
     let (first, rest) = text.split_once('/')?;
     let is_address =
         first.contains([':', ',']) || first.parse::<u64>().is_ok() || first.parse::<Ipv4Addr>().is_ok();
-    let is_port = ["tcp", "udp"].contains(&first) && rest.parse::<u64>().is_ok();
+    let is_port = (["tcp", "udp"].contains(&first) && rest.parse::<u64>().is_ok())
+        || (["tcp", "udp"].contains(&rest) && port_range(first).is_some());
     if is_address || is_port { None } else { Some(PortAddress::Unix(text.into())) }
 }
 
 fn port_number(text: &str) -> Option<u16> {
     text.parse().ok().map(NonZeroU16::get)
+}
+
+/// Reads `80` or `8000-8010`.
+fn port_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(port_number(first)?..=port_number(last)?).filter(|range| !range.is_empty())
+}
+
+/// Turns `http://web` or `https://web:8443/` into a name with a port.
+fn without_web_scheme(text: &str) -> Cow<'_, str> {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.into() };
+    let default_port = match scheme.to_ascii_lowercase().as_str() {
+        "http" => 80,
+        "https" => 443,
+        _ => return text.into(),
+    };
+
+    let address = rest.trim_end_matches('/');
+    if address.contains(':') && !address.ends_with(']') {
+        address.into()
+    } else {
+        format!("{address}:{default_port}").into()
+    }
+}
+
+/// What `rm` looks for if it is given an argument of the command that it undoes: the first port, in its plain form.
+pub(super) fn first_port(text: &str) -> String {
+    let listener = text.split('=').next().unwrap_or(text);
+    match PortList::read(listener, None, EXPOSED_FORMS) {
+        Ok(PortList { host, ports }) if host.is_empty() => ports[0].number.to_string(),
+        Ok(PortList { host, ports }) => {
+            format!("{host}:{}{}", ports[0].number, if ports[0].is_udp { "/udp" } else { "" })
+        }
+        Err(_) => listener.to_owned(),
+    }
+}
+
+/// `HOST:PORT,FIRST-LAST`, with at least one port.
+struct PortList {
+    /// Empty if there is none.
+    host: String,
+    ports: Vec<ListedPort>,
+}
+
+#[derive(Debug, Clone)]
+pub struct ListedPort {
+    pub number: u16,
+    pub is_udp: bool,
+}
+
+impl PortList {
+    /// `is_udp` is the protocol if it was named elsewhere. `forms` is the error for text of another form.
+    fn read(text: &str, is_udp: Option<bool>, forms: &'static str) -> Result<PortList, &'static str> {
+        let text = without_web_scheme(text);
+        let mut items: Vec<_> = text.split(',').map(without_protocol).collect();
+        let (host, first_port) = items[0].text.rsplit_once(':').unwrap_or(("", items[0].text));
+        items[0].text = first_port;
+
+        if items.iter().any(|item| item.is_udp == Some(true))
+            && items.iter().any(|item| item.is_udp.is_none())
+        {
+            return Err("it is unclear which ports are UDP: name each protocol, such as 445/tcp,161/udp");
+        }
+
+        let mut ports = Vec::new();
+        for item in items {
+            if item.is_udp.zip(is_udp).is_some_and(|(one, other)| one != other) {
+                return Err("both ends of a port need the same protocol");
+            }
+            let is_udp = item.is_udp.or(is_udp) == Some(true);
+            ports.extend(port_range(item.text).ok_or(forms)?.map(|number| ListedPort { number, is_udp }));
+            if ports.len() > PORTS_MAX {
+                return Err("too many ports are listed: list 1 to 64");
+            }
+        }
+        Ok(PortList { host: host.to_owned(), ports })
+    }
 }
 
 fn is_number(text: &str) -> bool {
@@ -96,13 +177,12 @@ impl FromStr for ListenOption {
     }
 }
 
-/// A port of a container, for `warren forward`.
+/// Ports of a container, for `warren forward`.
 #[derive(Debug, Clone)]
 pub struct ForwardTarget {
     pub listen: Option<ListenOption>,
     pub name: String,
-    pub port: u16,
-    pub is_udp: bool,
+    pub ports: Vec<ListedPort>,
 }
 
 impl FromStr for ForwardTarget {
@@ -110,12 +190,13 @@ impl FromStr for ForwardTarget {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let halves = text.rsplit_once('=');
         let listen = halves.map(|(listen, _)| listen.parse()).transpose()?;
-        let target = without_protocol(halves.map_or(text, |(_, target)| target));
+        let PortList { host, ports } =
+            PortList::read(halves.map_or(text, |(_, target)| target), None, TARGET_FORM)?;
 
-        let (name, port) =
-            target.text.split_once(':').filter(|(name, _)| can_be_container(name)).ok_or(TARGET_FORM)?;
-        let port = port_number(port).ok_or(TARGET_FORM)?;
-        Ok(ForwardTarget { listen, name: name.to_owned(), port, is_udp: target.is_udp == Some(true) })
+        if host.contains(':') || !can_be_container(&host) {
+            return Err(TARGET_FORM);
+        }
+        Ok(ForwardTarget { listen, name: host, ports })
     }
 }
 
@@ -139,6 +220,8 @@ pub struct ExposedTarget {
     /// The port that containers use.
     pub port: u16,
     pub address: PortAddress,
+    /// Whether it was written without a host, and so is on 127.0.0.1.
+    pub is_bare: bool,
     pub is_udp: bool,
 }
 
@@ -157,43 +240,36 @@ impl FromStr for ExposedTargets {
         };
 
         let own_port = without_protocol(own_port);
-        let port = port_number(own_port.text).ok_or(EXPOSED_FORMS)?;
-        if let Some(address) = unix_socket(text) {
-            return Ok(ExposedTargets(vec![ExposedTarget {
-                port,
+        let own_ports = port_range(own_port.text).ok_or(EXPOSED_FORMS)?;
+        let mut targets = match unix_socket(text) {
+            Some(address) => vec![ExposedTarget {
+                port: 0,
                 address,
+                is_bare: false,
                 is_udp: own_port.is_udp == Some(true),
-            }]));
+            }],
+            None => ip_targets(text, own_port.is_udp)?,
+        };
+        if targets.len() != own_ports.len() {
+            return Err("one port leads to one target: write each as an argument of its own");
         }
-        match &ip_targets(text, own_port.is_udp)?[..] {
-            [target] => Ok(ExposedTargets(vec![ExposedTarget { port, ..target.clone() }])),
-            _ => Err("one port leads to one target: write each as an argument of its own"),
+
+        for (target, port) in targets.iter_mut().zip(own_ports) {
+            target.port = port;
         }
+        Ok(ExposedTargets(targets))
     }
 }
 
-/// Reads `HOST:PORT,PORT`. Without a host, that is 127.0.0.1. `is_udp` is the protocol if it was named elsewhere.
+/// Without a host, the ports are on 127.0.0.1. `is_udp` is the protocol if it was named elsewhere.
 fn ip_targets(text: &str, is_udp: Option<bool>) -> Result<Vec<ExposedTarget>, &'static str> {
-    let mut items = Vec::from_iter(text.split(',').map(without_protocol));
-    let (host, first_port) = items[0].text.rsplit_once(':').unwrap_or(("", items[0].text));
-    let host = outside_host(host).ok_or(EXPOSED_FORMS)?;
-    items[0].text = first_port;
-
-    if items.iter().any(|item| item.is_udp == Some(true)) && items.iter().any(|item| item.is_udp.is_none()) {
-        return Err("it is unclear which ports are UDP: name each protocol, such as 445/tcp,161/udp");
-    }
+    let list = PortList::read(text, is_udp, EXPOSED_FORMS)?;
+    let host = outside_host(&list.host).ok_or(EXPOSED_FORMS)?;
 
     let mut targets = Vec::new();
-    for item in items {
-        if item.is_udp.zip(is_udp).is_some_and(|(one, other)| one != other) {
-            return Err("both ends of a port need the same protocol");
-        }
-        let port = port_number(item.text).ok_or(EXPOSED_FORMS)?;
-        targets.push(ExposedTarget {
-            port,
-            address: PortAddress::at(&host, port),
-            is_udp: item.is_udp.or(is_udp) == Some(true),
-        });
+    for ListedPort { number, is_udp } in list.ports {
+        let address = PortAddress::at(&host, number);
+        targets.push(ExposedTarget { port: number, address, is_bare: list.host.is_empty(), is_udp });
     }
     Ok(targets)
 }
@@ -242,6 +318,10 @@ mod tests {
             ("53/udp=nas:5353", "53=nas:5353/udp"),
             ("nas:139,445", "139=nas:139 445=nas:445"),
             ("nas:445/tcp,161/UDP", "445=nas:445 161=nas:161/udp"),
+            ("80-81/udp", "80=127.0.0.1:80/udp 81=127.0.0.1:81/udp"),
+            ("80-81=my-nas:90-91", "80=my-nas:90 81=my-nas:91"),
+            ("http://nas:8080/", "8080=nas:8080"),
+            ("8443=https://[::1]", "8443=[::1]:443"),
             ("6379=unix:///run/redis.sock", "6379=/run/redis.sock"),
         ] {
             assert_eq!(read(text).as_deref(), Ok(expected));
@@ -255,6 +335,7 @@ mod tests {
             ("445,161/udp", "which ports are UDP"),
             ("53/tcp=nas:53/udp", "same protocol"),
             ("80=nas:80,81", "one port"),
+            ("1-65535", "1 to 64"),
             ("/run/redis.sock", "needs the port"),
         ] {
             assert!(read(text).unwrap_err().contains(words), "{text}");
@@ -266,9 +347,9 @@ mod tests {
             "::1:80",
             "nas:0",
             "nas:70000",
-            "nas:1-9",
+            "nas:9-1",
             "192.168.7.0/24",
-            "http://nas:80",
+            "http://nas:80/admin",
         ] {
             assert_eq!(read(text), Err(EXPOSED_FORMS), "{text}");
         }

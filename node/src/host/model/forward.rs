@@ -136,6 +136,17 @@ impl PortAddress {
         }
     }
 
+    /// Whether it means another server on each host.
+    pub fn is_loopback(&self) -> bool {
+        match self {
+            PortAddress::Ip { host, .. } => {
+                host.trim_end_matches('.') == "localhost"
+                    || self.ip().is_some_and(|address| address.is_loopback())
+            }
+            PortAddress::Unix(_) => true,
+        }
+    }
+
     /// Whether other machines could reach a listener here.
     pub fn is_public(&self) -> bool {
         self.ip().is_some_and(|address| !address.is_loopback())

@@ -147,3 +147,23 @@ fn a_forward_reports_an_unknown_name_and_a_missing_rule() {
     a.shell(started.stderr.split('`').nth(1).unwrap()).ok();
     wait_for_no_finding(a, "target-down", seconds(10));
 }
+
+#[test]
+fn ports_are_named_in_their_ordinary_forms() {
+    let lab = Lab::new("stored-forms");
+    let [a] = &region(&lab, ["a"], "");
+    for (command, arguments, ports, name) in [
+        ("expose", "db 8000-8010", 11, "DB"),
+        ("forward", "web:80,443", 2, "web:80,443"),
+        ("forward", "web:8000-8002", 3, "localhost:8001"),
+        ("forward", "8080=http://web:80", 1, ":8080"),
+    ] {
+        let started = a.shell(&format!("warren {command} -d -o json --network shop {arguments}")).json();
+        assert_eq!(started["ports"].as_array().unwrap().len(), ports);
+        a.shell(&format!("warren {command} rm {name}")).ok();
+    }
+    a.shell("warren forward -d --network shop 8080=web:80,443").refused(2, &["several ports"]);
+
+    let unclear = a.shell("warren expose -d --network shop nas 192.0.2.1:445 22").ok().stderr.clone();
+    assert!(unclear.contains("Write 127.0.0.1:22") && unclear.contains("write 192.0.2.1:22"), "{unclear}");
+}
