@@ -5,7 +5,7 @@
 //! | the arguments, and what is refused | `syntax`, `checks` |
 //! | `-d`, `ls` and `rm` | `commands` |
 //! | the process from its start to its end | `process`, `ssh_session` |
-//! | its traffic | `listener`, `dialer`, `tcp` with `stream`, `udp` with `datagrams` |
+//! | its traffic | `listener`, `lookup`, `dialer`, `tcp` with `stream`, `udp` with `datagrams` |
 
 mod checks;
 pub(super) mod commands;
@@ -13,6 +13,7 @@ mod datagrams;
 mod dialer;
 mod faults;
 mod listener;
+mod lookup;
 mod process;
 mod ssh_session;
 mod stream;

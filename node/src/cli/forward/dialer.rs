@@ -1,30 +1,24 @@
 //! Finds the addresses of a target, and connects to it.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::{Name, RecordType};
 use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::unix::AsyncFd;
-use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::checks::{check_outside_address, check_outside_socket};
 use super::faults::RecentFaults;
+use super::lookup::{LOOKUP_TIMEOUT, OutsideName, query_private};
 use super::stream::register;
 use crate::host::model::{ForwardedPort, PortAddress};
 use crate::host::projection::PATIENCE;
 
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the host's resolver may take. That leaves it the time to try a second name server.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long its answer is reused, so that a burst of connections takes one lookup.
-const LOOKUP_REUSE: Duration = Duration::from_secs(1);
 /// How long a container may take to accept a connection before the next is tried.
 const PRIVATE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The same for an address outside, which may be far away, and often is the only one.
@@ -46,8 +40,7 @@ pub(super) struct Dialer {
     name_server: Option<SocketAddr>,
     /// The last answer. It stays in use while the name server is down.
     known: Mutex<Vec<SocketAddr>>,
-    /// Held during a lookup by the host's resolver.
-    looked_up_at: tokio::sync::Mutex<Option<Instant>>,
+    outside_name: OutsideName,
     /// The outside address that has accepted last. It comes first, because another one may lead nowhere.
     working: Mutex<Option<SocketAddr>>,
 }
@@ -66,7 +59,7 @@ impl Dialer {
             target_text: port.target_text(),
             name_server,
             known: Mutex::default(),
-            looked_up_at: tokio::sync::Mutex::default(),
+            outside_name: OutsideName::default(),
             working: Mutex::default(),
         }
     }
@@ -132,10 +125,29 @@ impl Dialer {
 
     async fn connect_ip(&self, deadline: Instant) -> Result<AsyncFd<Socket>, String> {
         self.resolve().await;
+        let addresses = self.addresses()?;
+        let result = self.connect_any(&addresses, deadline).await;
+        if result.is_ok() || !self.is_outside() {
+            return result;
+        }
+
+        // A slow name server may be about to say that the target has moved.
+        self.outside_name.wait_for_lookup(QUERY_TIMEOUT).await;
+        self.resolve().await;
+        let mut untried = self.addresses()?;
+        untried.retain(|address| !addresses.contains(address));
+        if untried.is_empty() { result } else { self.connect_any(&untried, deadline).await }
+    }
+
+    async fn connect_any(
+        &self,
+        addresses: &[SocketAddr],
+        deadline: Instant,
+    ) -> Result<AsyncFd<Socket>, String> {
         let limit = if self.is_outside() { OUTSIDE_TIMEOUT } else { PRIVATE_TIMEOUT };
 
         let mut reason = String::new();
-        for address in self.addresses()? {
+        for &address in addresses {
             match connect_within(limit, &address.into()).await {
                 Ok(socket) => {
                     *self.working.lock() = self.is_outside().then_some(address);
@@ -202,25 +214,15 @@ impl Dialer {
         let PortAddress::Ip { host, port } = &self.port.target else { return };
         let answer = match (host.parse::<IpAddr>(), self.name_server) {
             (Ok(address), _) => Some(vec![address]),
-            (Err(_), Some(server)) => timeout(QUERY_TIMEOUT, query(server, host)).await.ok().flatten(),
-            (Err(_), None) => self.look_up_outside(host).await,
+            (Err(_), Some(server)) => {
+                timeout(QUERY_TIMEOUT, query_private(server, host)).await.ok().flatten()
+            }
+            (Err(_), None) => Some(self.outside_name.addresses(host, &self.faults).await),
         };
         if let Some(addresses) = answer {
             *self.known.lock() =
                 addresses.into_iter().map(|address| SocketAddr::new(address, *port)).collect();
         }
-    }
-
-    /// None if the last answer has to do. So only one connection at a time waits for a slow resolver.
-    async fn look_up_outside(&self, host: &str) -> Option<Vec<IpAddr>> {
-        let mut looked_up_at = self.looked_up_at.try_lock().ok()?;
-        if looked_up_at.is_some_and(|at| at.elapsed() < LOOKUP_REUSE) {
-            return None;
-        }
-
-        let answer = timeout(LOOKUP_TIMEOUT, lookup_host((host, 0))).await;
-        *looked_up_at = Some(Instant::now());
-        Some(answer.ok()?.ok()?.map(|address| address.ip()).collect())
     }
 }
 
@@ -249,21 +251,4 @@ async fn connect(address: &SockAddr) -> io::Result<AsyncFd<Socket>> {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
     Ok(socket)
-}
-
-/// The addresses of a private name, in the name server's random order.
-async fn query(server: SocketAddr, name: &str) -> Option<Vec<IpAddr>> {
-    let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
-    query.metadata.recursion_desired = true;
-    query.add_query(Query::query(Name::from_ascii(name).ok()?, RecordType::A));
-
-    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.ok()?;
-    socket.connect(server).await.ok()?;
-    socket.send(&query.to_vec().ok()?).await.ok()?;
-
-    let mut reply = vec![0; 512];
-    let length = socket.recv(&mut reply).await.ok()?;
-    let reply = Message::from_vec(&reply[..length]).ok()?;
-    let addresses = reply.answers.iter().filter_map(|record| record.data.ip_addr());
-    (reply.metadata.response_code != ResponseCode::ServFail).then(|| addresses.collect())
 }

@@ -1,16 +1,22 @@
-//! What has lately gone wrong in a forward, for its status file.
+//! What has lately gone wrong in a forward, for its status file and its log.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::cli::output::note;
 
 /// How long a fault is reported if nothing shows that it has passed.
 const MEMORY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct RecentFaults {
+    /// The name of the forward's member.
+    id: String,
+    logged: Mutex<BTreeMap<String, Instant>>,
     targets: Mutex<BTreeMap<String, RecentFault>>,
     refusal: Mutex<Option<RecentFault>>,
 }
@@ -31,6 +37,20 @@ impl RecentFault {
 }
 
 impl RecentFaults {
+    pub(super) fn new(id: &str) -> RecentFaults {
+        RecentFaults { id: id.to_owned(), ..RecentFaults::default() }
+    }
+
+    /// Writes each text once a minute at most. A stored forward shares the agent's log.
+    pub(super) fn log(&self, text: String) {
+        let mut logged = self.logged.lock();
+        logged.retain(|_, at| at.elapsed() < MEMORY);
+        if let Entry::Vacant(entry) = logged.entry(text) {
+            note(&format!("{}: {}", self.id, entry.key()));
+            entry.insert(Instant::now());
+        }
+    }
+
     pub(super) fn note_down(&self, target: &str, reason: String) {
         self.targets.lock().insert(target.to_owned(), RecentFault::new(reason));
     }
@@ -40,6 +60,7 @@ impl RecentFaults {
     }
 
     pub(super) fn note_refusal(&self, limit: String) {
+        self.log(format!("refused a client at its limit of {limit}"));
         *self.refusal.lock() = Some(RecentFault::new(limit));
     }
 

@@ -193,7 +193,7 @@ impl ForwardProcess {
                 signal(SignalKind::terminate()).map_err(|error| failed("handle signals", error))?;
             let mut interrupt =
                 signal(SignalKind::interrupt()).map_err(|error| failed("handle signals", error))?;
-            let faults = Arc::new(RecentFaults::default());
+            let faults = Arc::new(RecentFaults::new(&self.id));
             let mut ports = self.serve_ports(&faults).await?;
 
             self.write_status(&faults);

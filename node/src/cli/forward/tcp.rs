@@ -14,7 +14,6 @@ use tokio::time::sleep;
 use super::dialer::Dialer;
 use super::listener;
 use super::stream::{StreamEnd, register};
-use crate::cli::output::note;
 use crate::host::model::ForwardCommand;
 
 const CONNECTIONS_MAX: u64 = 8192;
@@ -124,19 +123,27 @@ impl TcpPort {
         // The state of a dial is larger than that of an open connection.
         let server = match Box::pin(self.dialer.connect()).await {
             Ok(server) => StreamEnd::new(server),
-            Err(_) if self.dialer.is_outside() => {
+            Err(reason) if self.dialer.is_outside() => {
+                self.dialer.faults.log(format!("reset a connection, because {reason}"));
                 self.failed_dial.notify_waiters();
                 return Ok(());
             }
             Err(reason) => {
                 self.dialer.note_down(&reason);
-                note(&format!("closed a connection, because {reason}"));
+                self.dialer.faults.log(format!("closed a connection, because {reason}"));
                 client.finish();
                 return Ok(());
             }
         };
 
-        tokio::try_join!(client.copy_to(&server), server.copy_to(&client)).map(drop)
+        if let Err(error) = tokio::try_join!(client.copy_to(&server), server.copy_to(&client)) {
+            // Many clients end their connections with a reset.
+            if !matches!(error.raw_os_error(), Some(libc::ECONNRESET | libc::EPIPE | libc::ENOTCONN)) {
+                let target = self.dialer.port.target_text();
+                self.dialer.faults.log(format!("a connection to {target} broke: {error}"));
+            }
+        }
+        Ok(())
     }
 }
 

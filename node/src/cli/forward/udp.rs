@@ -147,7 +147,9 @@ impl UdpPort {
 
     fn note_failure(&self, target: SocketAddr, error: &io::Error) {
         *self.failed.lock() = Some(target);
-        self.dialer.note_down(&self.dialer.failure(error));
+        let reason = self.dialer.failure(error);
+        self.dialer.note_down(&reason);
+        self.dialer.faults.log(format!("ended a flow, because {reason}"));
     }
 
     /// Ends the flows that are silent, or whose target has left its name. Their next datagram opens a new one.

@@ -133,6 +133,7 @@ fn a_port_is_closed_while_its_target_is_down_and_a_working_target_is_not_probed(
     assert!(client.ask_tcp(address, 3306).is_err() && client.ask_udp(address, 161, 100).is_err());
     wait_for_finding(a, ("target-down", "db:3306"), seconds(10));
     wait_for_finding(a, ("target-down", "db:161/udp"), seconds(10));
+    assert!(a.log().contains("expose-db.shop: reset a connection, because [::1]:3306 is not accepting"));
     assert_refused(client.ask_tcp(address, 3306));
     wait_for_finding(b, ("target-down", "exposed service db"), seconds(10));
     assert!(!a.shell("warren status --all").stdout.contains("app-unready"));

@@ -21,7 +21,8 @@ printf 'local all postgres peer\nhostssl all all 192.168.1.5/32 scram-sha-256\n'
 mkdir /srv/files; echo 'Hello from the NAS' >/srv/files/hello.txt; head -c 20000000 /dev/urandom >/srv/files/large
 printf '[global]\nmap to guest = bad user\n[files]\npath = /srv/files\nguest ok = yes\n' >/etc/samba/smb.conf
 systemd-run smbd --foreground --no-process-group
-systemd-run dnsmasq -k -C /dev/null --no-resolv --host-record=printer.lan,192.168.1.30"#;
+echo 192.168.1.20 pg.example.com >/srv/names
+systemd-run -u names dnsmasq --no-hosts -H /srv/names --local=/example.com/ -k -C /dev/null --no-resolv --host-record=printer.lan,192.168.1.30"#;
 const START_DOCKER: &str = "
 dockerd >/tmp/dockerd.log 2>&1 </dev/null &
 timeout 120 sh -c 'until grep -q \"API listen\" /tmp/dockerd.log; do sleep 0.1; done'
@@ -103,6 +104,23 @@ fn check_beyond_the_guide(a: &Machine, b: &Machine, nas: &Machine) {
         &format!("warren run --network shop --app api {PSQL} -h managed -c 'select inet_server_addr()'"),
         "127.0.0.1",
     );
+    check_silent_name_server(b, nas);
     b.run("echo 169.254.0.1 pg.example.com >/etc/hosts").ok();
     prints(b, "warren run --network shop --app api pg_isready -h managed; warren status", "is link-local");
+}
+
+fn check_silent_name_server(b: &Machine, nas: &Machine) {
+    const QUERY: &str = "warren run --network shop --app api env PGPASSWORD=example PGCONNECT_TIMEOUT=5 \
+                         psql -U shop -At -h managed -c 'select inet_server_addr()'";
+    b.run(": >/etc/hosts; rm -f /etc/resolv.conf; echo nameserver 192.168.1.20 >/etc/resolv.conf").ok();
+    prints(b, QUERY, "192.168.1.20");
+
+    nas.run("systemctl kill -s STOP names").ok();
+    for _ in 0..3 {
+        assert_eq!(b.run(&format!("sleep 1; {QUERY}")).ok().stdout, "192.168.1.20\n");
+    }
+
+    // The address of a name that was removed may soon be a stranger's.
+    nas.run(": >/srv/names; systemctl kill -s HUP names; systemctl kill -s CONT names").ok();
+    prints(b, &format!("{QUERY}; warren status"), "does not resolve");
 }
