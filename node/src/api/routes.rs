@@ -299,9 +299,15 @@ fn forward_routes() -> ApiRouter<ApiState> {
     );
     let remove =
         operation("removeForward", "Ends a forward and its connections.", &[NotFound, Unavailable, Failed]);
+    let restart = operation(
+        "restartForward",
+        "Replaces the process of a stored forward, which ends its connections.",
+        &[NotFound, Conflict, Unavailable, Timeout, Failed],
+    );
     ApiRouter::new()
         .api_route("/v1/forwards", get_with(forwards::list, list).post_with(forwards::add, add))
         .api_route("/v1/forwards/{id}", delete_with(forwards::remove, remove))
+        .api_route("/v1/forwards/{id}/restart", post_with(forwards::restart, restart))
 }
 
 fn host_routes() -> ApiRouter<ApiState> {

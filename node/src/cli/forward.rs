@@ -3,7 +3,7 @@
 //! | to read about | open |
 //! | --- | --- |
 //! | the arguments, and what is refused | `syntax`, `checks` |
-//! | `-d`, `ls` and `rm` | `commands` |
+//! | `-d`, `ls`, `rm` and `restart` | `commands` |
 //! | the process from its start to its end | `process`, `ssh_session` |
 //! | its traffic | `listener`, `lookup`, `dialer`, `tcp` with `stream`, `udp` with `datagrams` |
 
@@ -43,7 +43,7 @@ use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 )]
 pub struct ForwardArgs {
     #[command(subcommand)]
-    command: Option<ForwardSubcommand>,
+    command: Option<ForwardAction>,
     /// The private network, by name or id
     #[arg(long, required = true)]
     network: Option<IdOrName<NetworkId>>,
@@ -67,9 +67,27 @@ pub struct ForwardArgs {
     detach: bool,
 }
 
+// `warren expose restart` would take a name away from services, so this one restarts both kinds.
+#[derive(Debug, clap::Subcommand)]
+enum ForwardAction {
+    #[command(flatten)]
+    Common(ForwardSubcommand),
+    /// Restart what `forward -d` and `expose -d` have stored, as after an upgrade; this ends their connections
+    Restart {
+        /// Only this one: its name, one of its listeners or targets, or its id
+        name: Option<String>,
+    },
+}
+
 pub fn run(client: &Client, args: ForwardArgs, out: &Output) -> Result<ExitCode, Error> {
-    if let Some(command) = args.command {
-        return commands::run(client, ForwardCommand::Forward, command, args.network, out);
+    match args.command {
+        Some(ForwardAction::Common(command)) => {
+            return commands::run(client, ForwardCommand::Forward, command, args.network, out);
+        }
+        Some(ForwardAction::Restart { name }) => {
+            return commands::restart(client, name.as_deref(), args.network, out);
+        }
+        None => {}
     }
 
     let forward = Forward {

@@ -128,6 +128,21 @@ impl Forwards {
         Ok(())
     }
 
+    /// Replaces the process of a stored forward with one of the agent's version.
+    pub(crate) async fn replace_process(self: Arc<Self>, id: String) -> Result<StartedForward, Error> {
+        let _turn = self.turn.lock().await;
+        let Some(forward) = self.stored().get(&id).cloned() else {
+            return Err(Error::not_found(format!("this host has no stored forward {id}"))
+                .hint("GET /v1/forwards lists them"));
+        };
+
+        if let Some(file) = StatusFile::all(&self.run_dir).remove(&id) {
+            file.end().await.map_err(|error| Error::failed(format!("cannot end {id}: {error}")))?;
+        }
+        self.failures.lock().remove(&id);
+        self.launch(&forward, false).await
+    }
+
     async fn launch(&self, forward: &Forward, is_new: bool) -> Result<StartedForward, Error> {
         // The attach would create the network again, without its settings.
         let state = self.handle.snapshot();

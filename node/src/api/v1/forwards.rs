@@ -48,3 +48,13 @@ pub(crate) async fn remove(
     }
     Ok(NoContent)
 }
+
+pub(crate) async fn restart(
+    State(api): State<ApiState>,
+    Path(ForwardPath { id }): Path<ForwardPath>,
+) -> Result<Json<StartedForward>, Error> {
+    tokio::spawn(api.agent.forwards.clone().replace_process(id))
+        .await
+        .map_err(|_| Error::stopping())?
+        .map(Json)
+}

@@ -12,7 +12,7 @@ use super::process::{ForwardProcess, StartReason};
 use super::ssh_session::is_broken_pipe;
 use super::syntax::first_port;
 use crate::api::NetworkDetail;
-use crate::cli::output::{Output, note};
+use crate::cli::output::{self, Output, note};
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::error::Error;
@@ -59,12 +59,8 @@ pub fn run(
     out: &Output,
 ) -> Result<ExitCode, Error> {
     let (ForwardSubcommand::Ls { network: own } | ForwardSubcommand::Rm { network: own, .. }) = &command;
-    let mut rows: Vec<ForwardRow> = client.get("/v1/forwards")?;
+    let mut rows = rows_in(client, own.clone().or(network))?;
     rows.retain(|row| row.forward.command == direction);
-    if let Some(network) = own.clone().or(network) {
-        let spellings = spellings(client, network);
-        rows.retain(|row| spellings.contains(&row.forward.network));
-    }
 
     match command {
         ForwardSubcommand::Ls { .. } => {
@@ -80,6 +76,54 @@ pub fn run(
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Restarts stored forwards of both directions, one at a time.
+pub fn restart(
+    client: &Client,
+    name: Option<&str>,
+    network: Option<IdOrName<NetworkId>>,
+    out: &Output,
+) -> Result<ExitCode, Error> {
+    let mut rows = rows_in(client, network)?;
+    rows.retain(|row| row.stored);
+    if let Some(name) = name {
+        rows = vec![find(&rows, ForwardCommand::Forward, name)?.clone()];
+    }
+    if rows.is_empty() {
+        note("nothing was started with -d on this host");
+    }
+
+    let mut ids = Vec::new();
+    let mut code = ExitCode::SUCCESS;
+    for ForwardRow { id, .. } in rows {
+        match client.post::<StartedForward>(&format!("/v1/forwards/{}/restart", segment(&id)), &()) {
+            Ok(started) => {
+                for text in &started.notes {
+                    note(text);
+                }
+                ids.push(id);
+            }
+            Err(error) => {
+                code = ExitCode::from(error.kind.exit_code());
+                output::error(&Error { message: format!("cannot restart {id}: {}", error.message), ..error });
+            }
+        }
+    }
+
+    out.one(&json!({ "restarted": ids }), &ids.join("\n"), || {
+        ids.iter().map(|id| format!("restarted {id}")).collect()
+    });
+    Ok(code)
+}
+
+fn rows_in(client: &Client, network: Option<IdOrName<NetworkId>>) -> Result<Vec<ForwardRow>, Error> {
+    let mut rows: Vec<ForwardRow> = client.get("/v1/forwards")?;
+    if let Some(network) = network {
+        let spellings = spellings(client, network);
+        rows.retain(|row| spellings.contains(&row.forward.network));
+    }
+    Ok(rows)
 }
 
 /// The name and the id of a network. A stored forward may outlive its network.

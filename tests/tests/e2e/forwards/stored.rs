@@ -61,7 +61,15 @@ fn stored_forwards_outlast_agents_and_crashes_until_they_are_removed() {
     assert!(client.read(&mut [0; 1]).is_err(), "a broken stream must not look complete");
     prints(b, "expose ls", "running");
 
+    for host in [a, b] {
+        let before = host.forward_pids();
+        host.shell("warren forward restart").ok();
+        let after = host.forward_pids();
+        assert!(after.len() == 1 && after != before, "{before:?}, then {after:?}");
+    }
+
     let rival = take_port(a);
+    a.shell("warren forward restart 7001").refused(6, &["cannot restart", "Address already in use"]);
     wait_for_finding(a, ("forward-stopped", "Address already in use"), seconds(20));
     drop(rival);
     wait_for_no_finding(a, "forward-stopped", seconds(30));
