@@ -44,6 +44,9 @@ pub struct ExposeArgs {
     /// Allow a name that containers have too; clients then reach any of them
     #[arg(long)]
     beside_containers: bool,
+    /// Do not warn if other hosts expose servers of their own under this name
+    #[arg(long)]
+    per_host: bool,
     /// Return at once, and keep the service exposed through restarts and reboots
     #[arg(short, long)]
     detach: bool,
@@ -91,6 +94,7 @@ pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, 
         aliases: args.aliases,
         plain: args.balance == Balance::Off,
         beside_containers: args.beside_containers,
+        per_host: args.per_host,
     };
     commands::start(client, forward, args.detach, out)
 }

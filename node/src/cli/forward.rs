@@ -100,6 +100,7 @@ pub fn run(client: &Client, args: ForwardArgs, out: &Output) -> Result<ExitCode,
         aliases: Vec::new(),
         plain: false,
         beside_containers: false,
+        per_host: false,
     };
     if forward.public && !forward.ports.iter().any(|port| port.listen.is_public()) {
         let listen = &forward.ports[0].listen;

@@ -1,6 +1,7 @@
 //! Keeps the stored forwards running, and follows the processes of all forwards. Those are in `cli/forward`.
 
 mod launch;
+mod namesakes;
 mod report;
 pub(crate) mod status;
 
@@ -18,9 +19,10 @@ pub use self::launch::StartedForward;
 use self::launch::launch;
 pub use self::report::ForwardRow;
 use self::status::{ForwardStatus, StatusFile, remove_sockets};
-use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
+use crate::agent::{AgentState, Handle, Registry, TICK, interval, lost_at_restart};
 use crate::config::Config;
 use crate::error::Error;
+use crate::finding::Finding;
 use crate::host::HostState;
 use crate::host::model::{Forward, ItemFile, ItemId};
 use crate::networks::records::is_removed;
@@ -55,7 +57,7 @@ impl Forwards {
         });
 
         let source = forwards.clone();
-        registry.findings.add(move |_, _| source.rows().iter().flat_map(ForwardRow::findings).collect());
+        registry.findings.add(move |state, _| source.findings(state));
         forwards
     }
 
@@ -68,6 +70,24 @@ impl Forwards {
         self.handle.state.borrow().journal.host.forwards.clone()
     }
 
+    fn findings(&self, state: &AgentState) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for row in self.rows() {
+            findings.extend(row.findings());
+            findings.extend(namesakes::split_service(state, &row));
+        }
+        findings
+    }
+
+    /// The status of a process that is attached. It does not know the options that only the agent uses.
+    fn status(&self, id: &str, file: &StatusFile) -> Option<ForwardStatus> {
+        let mut status = file.read().filter(|status| status.member.is_some())?;
+        if let Some(stored) = self.stored().get(id) {
+            status.forward.clone_from(stored);
+        }
+        Some(status)
+    }
+
     /// The forwards that are stored or running.
     pub(crate) fn rows(&self) -> Vec<ForwardRow> {
         let mut rows = BTreeMap::new();
@@ -76,7 +96,7 @@ impl Forwards {
             rows.insert(id.clone(), ForwardRow::stopped(id, forward, error));
         }
         for (id, file) in StatusFile::all(&self.run_dir) {
-            if let Some(status) = file.read().filter(|status| status.member.is_some() && file.is_running()) {
+            if let Some(status) = self.status(&id, &file).filter(|_| file.is_running()) {
                 rows.insert(id.clone(), ForwardRow::running(id, status));
             }
         }
@@ -98,7 +118,12 @@ impl Forwards {
         let is_new = !self.stored().contains_key(&id);
         if !is_new && let Some(row) = self.rows().into_iter().find(|row| row.id == id && row.running) {
             let notes = row.findings().into_iter().map(|finding| finding.message).collect();
-            return Ok(StartedForward { id, changed: false, notes });
+            let changed = row.forward.per_host != forward.per_host
+                || row.forward.beside_containers != forward.beside_containers;
+            if changed {
+                self.store(id.clone(), Some(forward)).await?;
+            }
+            return Ok(StartedForward { id, changed, notes });
         }
 
         let started = self.launch(&forward, is_new).await?;
@@ -208,7 +233,7 @@ impl Forwards {
         loop {
             tick.tick().await;
             for (id, file) in StatusFile::all(&self.run_dir) {
-                let Some(status) = file.read().filter(|status| status.member.is_some()) else { continue };
+                let Some(status) = self.status(&id, &file) else { continue };
                 let journal = self.handle.state.borrow().journal.clone();
                 let Some(entry) = journal.live().find(|entry| Some(&entry.member) == status.member.as_ref())
                 else {

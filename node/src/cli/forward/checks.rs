@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs as _};
 use std::path::Path;
 
-use gossip::id::IdOrName;
+use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use ipnet::IpNet;
 use netplumb::tables::STABLE_RANGE;
@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 use crate::host::policy::RuleMode;
 use crate::host::projection::ula;
+use crate::text::some_names;
 
 pub(super) const PORTS_MAX: usize = 64;
 /// Amazon's metadata service, which hands out the host's credentials. Its IPv4 address is link-local.
@@ -104,9 +105,7 @@ pub(super) fn check_new(client: &Client, forward: &Forward) -> Result<Vec<String
     }
 
     check_domains(forward, &network)?;
-    if !forward.beside_containers {
-        check_names(forward, &network, &client.get::<Vec<MemberRow>>("/v1/members")?)?;
-    }
+    let namesakes = check_names(forward, &network, &client.get::<Vec<MemberRow>>("/v1/members")?)?;
 
     let networks: Vec<NetworkRow> = client.get("/v1/networks")?;
     let mut local_port = None;
@@ -122,6 +121,14 @@ pub(super) fn check_new(client: &Client, forward: &Forward) -> Result<Vec<String
         local_port.unwrap_or(&forward.ports[0]).listen_text()
     );
     let mut notes = Vec::new();
+    if !namesakes.is_empty() && !forward.per_host {
+        notes.push(format!(
+            "{app} is already exposed on {}, and each connection now goes to any of them. Unless they lead to the same data, run \
+             `warren expose rm {app}`, and choose another name",
+            some_names(namesakes),
+            app = forward.app
+        ));
+    }
     if network.rules == RuleMode::Enforce {
         notes.push(format!("{name} enforces rules, so each client needs one, such as {rule}"));
     } else if local_port.is_some() {
@@ -210,22 +217,31 @@ fn check_domains(forward: &Forward, network: &NetworkRow) -> Result<(), Error> {
     Ok(())
 }
 
-fn check_names(forward: &Forward, network: &NetworkRow, members: &[MemberRow]) -> Result<(), Error> {
-    let mut names = BTreeSet::from_iter(forward.aliases.iter().map(ToString::to_string));
-    names.insert(forward.app.to_string());
+/// Returns the hosts that expose one of its names already.
+fn check_names(
+    forward: &Forward,
+    network: &NetworkRow,
+    members: &[MemberRow],
+) -> Result<BTreeSet<HostId>, Error> {
+    let names = forward.names();
 
-    for member in members {
-        let is_container =
-            member.network == network.network && member.state != MemberState::Released && !member.exposed;
+    let mut hosts = BTreeSet::new();
+    for member in
+        members.iter().filter(|of| of.network == network.network && of.state != MemberState::Released)
+    {
         let mut its_names = member.app_name.iter().chain(&member.aliases);
-        if is_container && let Some(name) = its_names.find(|name| names.contains(name.as_str())) {
+        let Some(name) = its_names.find(|name| names.contains(name.as_str())) else { continue };
+
+        if member.exposed {
+            hosts.insert(member.host.clone());
+        } else if !forward.beside_containers {
             let message =
                 format!("a container on {} has the name {name} in {}", member.host, forward.network);
             return Err(Error::conflict(message)
                 .hint("choose another name, or add --beside-containers to share its clients"));
         }
     }
-    Ok(())
+    Ok(hosts)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! What `warren forward` and `warren expose` do. Both forward ports, in opposite directions. Pure.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -41,6 +42,9 @@ pub struct Forward {
     /// For `expose`: whether containers may have the same name.
     #[serde(default)]
     pub beside_containers: bool,
+    /// For `expose`: whether other hosts are meant to have servers of their own under the same name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub per_host: bool,
 }
 
 /// The direction of a forward.
@@ -93,13 +97,18 @@ impl Forward {
         }
     }
 
-    /// Whether both differ at most in the order of their ports.
-    pub fn is_same_as(&self, other: &Forward) -> bool {
-        self.sorted() == other.sorted()
+    /// The names of an exposed service.
+    pub fn names(&self) -> BTreeSet<String> {
+        self.aliases.iter().map(ToString::to_string).chain([self.app.to_string()]).collect()
     }
 
-    fn sorted(&self) -> Forward {
-        let mut sorted = self.clone();
+    /// Whether one process can serve both. They may differ in the order of their ports, and in what they declare as meant.
+    pub fn is_same_as(&self, other: &Forward) -> bool {
+        self.essence() == other.essence()
+    }
+
+    fn essence(&self) -> Forward {
+        let mut sorted = Forward { beside_containers: false, per_host: false, ..self.clone() };
         sorted.ports.sort();
         sorted.aliases.sort();
         sorted

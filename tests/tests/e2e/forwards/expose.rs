@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::net::UnixListener;
 
-use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
 use tests::process::{self, Background};
 use tests::traffic::Echo;
 use tests::wait::pause;
@@ -109,6 +109,8 @@ fn two_hosts_that_expose_a_service_stand_in_for_each_other() {
     c.netns().run("ip rule del ipproto tcp dport 5432 unreachable");
     wait_for_no_finding(c, "target-down", seconds(10));
 
+    wait_for_no_finding(c, "expose-split", seconds(1));
+
     b.cut();
     a.wait_hosts(2);
     for _ in 0..40 {
@@ -192,4 +194,29 @@ fn unix_sockets_are_used_by_a_group_and_never_as_root() {
     }
     a.shell("warren forward rm cache").ok();
     assert!(!front.exists());
+}
+
+#[test]
+fn a_name_that_leads_to_two_servers_is_reported_until_that_is_declared() {
+    const EXPOSE: &str = "warren expose -d --network shop db 127.0.0.1:6379";
+    let lab = Lab::new("expose-split");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _servers = [a, b].map(|host| Echo::serve(host.netns(), host.name(), 6379));
+    assert!(!a.shell(EXPOSE).ok().stderr.contains("already"));
+    prints(b, "ps -a", "db.web");
+    assert!(b.shell(EXPOSE).ok().stderr.contains("db is already exposed on a"));
+
+    wait_for_finding(a, ("expose-split", "with --per-host"), seconds(10));
+    let pids = a.forward_pids();
+    a.shell(&format!("{EXPOSE} --per-host")).ok();
+    wait_for_no_finding(a, "expose-split", seconds(10));
+    run_repair(&wait_for_finding(b, ("expose-split", "that a exposes"), seconds(10)), &[b]).ok();
+    wait_for_no_finding(b, "expose-split", seconds(10));
+
+    let old = b.container("old");
+    old.join("shop", "db", "web");
+    wait_for_finding(a, ("expose-split", "with --beside-containers"), seconds(10));
+    a.shell(&format!("{EXPOSE} --beside-containers")).ok();
+    wait_for_no_finding(a, "expose-split", seconds(10));
+    assert_eq!(a.forward_pids(), pids);
 }
