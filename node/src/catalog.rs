@@ -2,7 +2,7 @@
 //!
 //! | to read about | open |
 //! | --- | --- |
-//! | what a host tells about its containers | `description`, `local` |
+//! | what a host tells about its containers | `description`, `local`, `exposed` |
 //! | who reads the catalog, and how their host collects the descriptions | `readers`, `fetch`, `sources` |
 //! | which containers are listed, and why others are not | `listing`, `findings`, `report` |
 //! | how the stacks of two hosts stay apart in one Traefik | `traefik` |
@@ -12,6 +12,7 @@
 pub(crate) mod description;
 mod docker_api;
 mod documents;
+pub(crate) mod exposed;
 mod fetch;
 mod filters;
 mod findings;
@@ -32,7 +33,7 @@ use std::{fs, io};
 
 use netplumb::engine::EngineClient;
 
-pub(crate) use self::local::LocalContainer;
+pub(crate) use self::local::{LocalCatalog, LocalContainer, NamespaceOwner};
 pub(crate) use self::proxies::wait_for_proxies;
 pub(crate) use self::readers::reading_hosts;
 pub(crate) use self::shared::Catalog;

@@ -69,6 +69,12 @@ impl ListingAdvice {
                     "if it is a container of Podman, run `systemctl enable --now podman.socket` on {host}"
                 ),
             ),
+            Omission::Unlabelled => ListingAdvice::new(
+                "it is an exposed service without labels",
+                format!(
+                    "on {host}, remove it with `warren expose rm`, and expose it again with a --label KEY=VALUE for each label"
+                ),
+            ),
             Omission::Withheld(withholding) => ListingAdvice::new(withholding.reason(), withholding.fix()),
             Omission::IdTaken(other) => ListingAdvice::new(
                 format!("a container on {other} has the same id, as on a cloned machine"),

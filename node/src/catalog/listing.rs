@@ -56,6 +56,8 @@ pub(super) enum Omission {
     AddressLost,
     /// Its host has not described it.
     Undescribed,
+    /// The same for an exposed service, which is described only if it has labels.
+    Unlabelled,
     Withheld(Withholding),
     /// A container of this other host has its id.
     IdTaken(HostId),
@@ -166,7 +168,11 @@ impl Listing {
             | Readiness::Released => return Err(Omission::Unready(member.readiness)),
         };
         if member.containers.is_empty() {
-            return Err(Omission::Undescribed);
+            return Err(if member.record.discovery.exposed {
+                Omission::Unlabelled
+            } else {
+                Omission::Undescribed
+            });
         }
 
         let network = &self.networks[&member.key.network];

@@ -67,7 +67,7 @@ impl HostRequest for ContainersChanged {
 /// A running container of this host.
 #[derive(PartialEq, Eq)]
 pub(crate) struct LocalContainer {
-    pub(crate) pid: u32,
+    pub(crate) owner: NamespaceOwner,
     /// The inode of its network namespace.
     pub(crate) inode: u64,
     pub(crate) description: Arc<ContainerDescription>,
@@ -77,11 +77,19 @@ pub(crate) struct LocalContainer {
     pub(crate) referred_labels: BTreeSet<String>,
 }
 
-/// The containers of this host's runtimes.
+/// What shows that a container still has its network namespace.
+#[derive(PartialEq, Eq)]
+pub(crate) enum NamespaceOwner {
+    Process(u32),
+    /// The process of an exposed service stays in the host's namespace.
+    Member(MemberId),
+}
+
+/// The containers of this host's runtimes, and its exposed services.
 pub(crate) struct LocalCatalog {
     handle: Handle,
     settings: CatalogSettings,
-    /// By the runtime's socket.
+    /// By the runtime's socket. Exposed services are under the agent's.
     pub(super) containers: watch::Sender<BTreeMap<PathBuf, Vec<Arc<LocalContainer>>>>,
     /// The hosts that have asked since the last change.
     askers: Mutex<BTreeSet<HostId>>,
@@ -105,7 +113,13 @@ impl LocalCatalog {
         let mut by_inode = BTreeMap::<u64, Vec<_>>::new();
         for container in self.containers.borrow().values().flatten() {
             // The container may have just ended, and another one may have got its inode.
-            if inode_of_process(container.pid) == Some(container.inode) {
+            let is_current = match &container.owner {
+                NamespaceOwner::Process(pid) => inode_of_process(*pid) == Some(container.inode),
+                NamespaceOwner::Member(member) => {
+                    journal.get(member).is_some_and(|entry| entry.state == MemberState::Ready)
+                }
+            };
+            if is_current {
                 by_inode.entry(container.inode).or_default().push(container.clone());
             }
         }

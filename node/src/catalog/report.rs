@@ -149,7 +149,7 @@ impl CatalogReport<'_> {
         }
 
         let advice = match (self.listing.omissions.get(key), self.listing.faults.get(&key.host)) {
-            (Some(Omission::Undescribed), Some(fault)) => {
+            (Some(Omission::Undescribed | Omission::Unlabelled), Some(fault)) => {
                 ListingAdvice::for_host(*fault, &key.host, &self.state.here.host)
             }
             (Some(omission), _) => ListingAdvice::for_member(omission, &key.host),

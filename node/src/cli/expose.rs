@@ -1,5 +1,6 @@
 //! `warren expose`: a service outside of containers joins a private network.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, DomainName, IdOrName, NetworkId};
@@ -35,6 +36,9 @@ pub struct ExposeArgs {
     /// Another name, such as the one in the server's certificate; repeatable
     #[arg(long = "alias", value_name = "NAME", value_parser = alias)]
     aliases: Vec<DomainName>,
+    /// List it in the catalog with this label, for Traefik or Prometheus; repeatable
+    #[arg(short, long = "label", value_name = "KEY=VALUE")]
+    labels: Vec<String>,
     /// Connect to Unix sockets as a member of this group
     #[arg(long)]
     group: Option<String>,
@@ -84,6 +88,12 @@ pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, 
         });
     }
 
+    let mut labels = BTreeMap::new();
+    for label in &args.labels {
+        let (key, value) = label.split_once('=').unwrap_or((label, ""));
+        labels.insert(key.to_owned(), value.to_owned());
+    }
+
     let forward = Forward {
         command: ForwardCommand::Expose,
         network: args.network.expect("clap requires the network"),
@@ -95,6 +105,7 @@ pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, 
         plain: args.balance == Balance::Off,
         beside_containers: args.beside_containers,
         per_host: args.per_host,
+        labels,
     };
     commands::start(client, forward, args.detach, out)
 }

@@ -21,6 +21,7 @@ pub(super) mod syntax;
 mod tcp;
 mod udp;
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
@@ -101,6 +102,7 @@ pub fn run(client: &Client, args: ForwardArgs, out: &Output) -> Result<ExitCode,
         plain: false,
         beside_containers: false,
         per_host: false,
+        labels: BTreeMap::new(),
     };
     if forward.public && !forward.ports.iter().any(|port| port.listen.is_public()) {
         let listen = &forward.ports[0].listen;

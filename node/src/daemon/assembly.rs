@@ -145,6 +145,7 @@ where
     let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
     let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
     diagnosis::start(&handle, &mut registry, &kernel);
+    let catalog = catalog::start(&handle, &mut registry, &config);
     let features = Features {
         members,
         keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
@@ -154,8 +155,8 @@ where
         issuer: Issuer::start(&handle, &mut registry, certificates),
         paths: Paths::start(&handle, &mut registry, &kernel, &config, links, &identity),
         traffic: traffic::start(&handle, &mut registry, &kernel),
-        catalog: catalog::start(&handle, &mut registry, &config),
-        forwards: Forwards::start(&handle, &mut registry, &config),
+        forwards: Forwards::start(&handle, &mut registry, &config, catalog.local.clone()),
+        catalog,
         failures,
         findings: registry.findings.clone(),
         handle,

@@ -20,6 +20,7 @@ use self::launch::launch;
 pub use self::report::ForwardRow;
 use self::status::{ForwardStatus, StatusFile, remove_sockets};
 use crate::agent::{AgentState, Handle, Registry, TICK, interval, lost_at_restart};
+use crate::catalog::{LocalCatalog, exposed};
 use crate::config::Config;
 use crate::error::Error;
 use crate::finding::Finding;
@@ -35,6 +36,7 @@ pub(crate) struct Forwards {
     handle: Handle,
     run_dir: PathBuf,
     socket: PathBuf,
+    catalog: Arc<LocalCatalog>,
     /// Held while stored forwards are started, added or removed.
     turn: tokio::sync::Mutex<()>,
     failures: Mutex<BTreeMap<String, FailedStart>>,
@@ -47,11 +49,17 @@ struct FailedStart {
 }
 
 impl Forwards {
-    pub(crate) fn start(handle: &Handle, registry: &mut Registry, config: &Config) -> Arc<Forwards> {
+    pub(crate) fn start(
+        handle: &Handle,
+        registry: &mut Registry,
+        config: &Config,
+        catalog: Arc<LocalCatalog>,
+    ) -> Arc<Forwards> {
         let forwards = Arc::new(Forwards {
             handle: handle.clone(),
             run_dir: config.run_dir.clone(),
             socket: config.socket(),
+            catalog,
             turn: tokio::sync::Mutex::default(),
             failures: Mutex::default(),
         });
@@ -105,6 +113,7 @@ impl Forwards {
 
     /// Starts a forward, and stores it if that works.
     pub(crate) async fn add(self: Arc<Self>, forward: Forward) -> Result<StartedForward, Error> {
+        exposed::check_labels(&forward)?;
         let _turn = self.turn.lock().await;
         let id = forward.id();
         if let Some(other) = self.stored().get(&id).filter(|other| !other.is_same_as(&forward)) {
@@ -227,11 +236,12 @@ impl Forwards {
             .insert(id.to_owned(), FailedStart { error, pause, retry_at: Instant::now() + pause });
     }
 
-    /// Publishes whether the targets are up, and ends the processes whose member was detached.
+    /// Publishes the labels and whether the targets are up, and ends the processes whose member was detached.
     async fn follow_processes(&self) {
         let mut tick = interval(TICK);
         loop {
             tick.tick().await;
+            let mut labelled = Vec::new();
             for (id, file) in StatusFile::all(&self.run_dir) {
                 let Some(status) = self.status(&id, &file) else { continue };
                 let journal = self.handle.state.borrow().journal.clone();
@@ -242,6 +252,8 @@ impl Forwards {
                     continue;
                 };
 
+                labelled.extend(exposed::describe(entry, &status.forward));
+
                 let is_unhealthy = has_closed_port(&status);
                 if entry.discovery.exposed && entry.discovery.unhealthy != is_unhealthy {
                     tracing::info!(id, down_targets = ?status.down_targets, "the targets of an exposed service have changed");
@@ -250,6 +262,7 @@ impl Forwards {
                     _ = self.handle.change(move |local| set_unhealthy(local, &member, is_unhealthy)).await;
                 }
             }
+            self.catalog.report(&self.socket, labelled);
         }
     }
 }

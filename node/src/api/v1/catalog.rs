@@ -29,7 +29,8 @@ pub(crate) async fn list(
     rows.retain(|row| row.container == name || members.iter().any(|found| found.member == row.member));
     if rows.is_empty() {
         return Err(Error::not_found(format!("no running container in a private network is called {name}"))
-            .hint("check its name, and that it runs; one that is only on a bridge also needs the proxy's private network"));
+            .hint("check its name, and that it runs; one that is only on a bridge also needs the proxy's private network. List one on the host's \
+                   network, or a server outside of containers, with `warren expose --label`"));
     }
     Ok(Json(rows))
 }

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use netplumb::tables::STABLE_RANGE;
 
 use crate::api::{MemberRow, NetworkDetail, NetworkRow};
+use crate::catalog::exposed::check_labels;
 use crate::client::Client;
 use crate::error::Error;
 use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
@@ -54,7 +55,7 @@ pub(super) fn check_form(forward: &Forward) -> Result<(), Error> {
         return Err(Error::invalid("--group applies only to Unix sockets")
             .hint("omit it, or use the path of a socket"));
     }
-    Ok(())
+    check_labels(forward)
 }
 
 fn is_unix(address: &PortAddress) -> bool {

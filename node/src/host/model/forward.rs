@@ -1,6 +1,6 @@
 //! What `warren forward` and `warren expose` do. Both forward ports, in opposite directions. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -45,6 +45,9 @@ pub struct Forward {
     /// For `expose`: whether other hosts are meant to have servers of their own under the same name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub per_host: bool,
+    /// For `expose`: the labels with which the catalog lists it. Without any, it is not listed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
 }
 
 /// The direction of a forward.

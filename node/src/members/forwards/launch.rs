@@ -29,7 +29,9 @@ pub struct StartedForward {
 
 /// Returns once the process serves. `is_new` adds the checks against mistakes, which must not fail a later start.
 pub(super) async fn launch(socket: &Path, forward: &Forward, is_new: bool) -> Result<StartedForward, Error> {
-    let json = serde_json::to_string(forward).map_err(|error| Error::invalid(error.to_string()))?;
+    // Labels may hold password hashes, and every user can read a command line.
+    let forward = Forward { labels: Default::default(), ..forward.clone() };
+    let json = serde_json::to_string(&forward).map_err(|error| Error::invalid(error.to_string()))?;
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("warren")

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use blake2::{Blake2s256, Digest as _};
 
-use crate::catalog::LocalContainer;
 use crate::catalog::description::{
     ContainerDescription, ExposedPort, HealthStatus, LABEL_BYTES_MAX, PORTS_MAX, Withholding, label_bytes,
 };
+use crate::catalog::{LocalContainer, NamespaceOwner};
 use crate::config::CatalogSettings;
 use crate::host::model::{LabelHashes, RuntimeLabels};
 use crate::runtimes::docker::engine::Container;
@@ -45,7 +45,7 @@ impl LabelSharing<'_> {
             all.keys().filter(|key| !self.settings.shares(key) && !key.starts_with("com.docker.compose."));
         let unshared_labels = unshared.cloned().collect();
         LocalContainer {
-            pid: container.state.pid,
+            owner: NamespaceOwner::Process(container.state.pid),
             inode,
             description: Arc::new(description),
             unshared_labels,

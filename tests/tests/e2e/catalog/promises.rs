@@ -12,6 +12,7 @@ use tests::{Lab, lab, seconds};
 use super::{reader, serve};
 use crate::runtimes::shop::Shop;
 use crate::security::limited::limit;
+use crate::tables::shop::region;
 
 #[test]
 fn a_reader_sees_only_its_networks_and_only_shared_labels() {
@@ -190,4 +191,35 @@ fn no_caller_locks_another_out_of_the_catalog() {
     );
     events.set_nonblocking(true).unwrap();
     assert_eq!(events.read_to_end(&mut Vec::new()).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+}
+
+#[test]
+fn an_exposed_service_is_listed_only_with_labels() {
+    const EXPOSE: &str = "warren expose -d --network shop nas 80=8123";
+    let lab = Lab::new("catalog-exposed");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let proxy = a.container("proxy");
+    proxy.join("shop", "proxy", "web");
+    let catalog = CatalogClient::new(a, proxy.netns());
+    catalog.wait_for(&[]);
+    a.shell("warren catalog nas").refused(4, &["warren expose --label"]);
+
+    b.shell(EXPOSE).ok();
+    tests::eventually(seconds(10), "the advice names the option", || {
+        let report = a.shell("warren catalog nas");
+        tests::want(report.stdout.contains("expose it again with a --label"), report)
+    });
+    assert!(catalog.list().is_empty());
+
+    b.shell(&format!("{EXPOSE} -l 'traefik.enable: true'")).refused(2, &["KEY=VALUE"]);
+    b.shell(&format!("warren expose rm nas && {EXPOSE} -l users=admin:hash=")).ok();
+    b.shell("warren forward restart nas").ok();
+    catalog.wait_for(&["nas"]);
+    let command_line = std::fs::read_to_string(format!("/proc/{}/cmdline", b.forward_pids()[0])).unwrap();
+    assert!(!command_line.contains("hash"), "{command_line}");
+    tests::eventually(seconds(10), "it has its labels and its port", || {
+        let details = catalog.call("GET /containers/nas/json").json();
+        let expected = json!({ "Labels": { "users": "admin:hash=", "warren.host": "b" }, "ExposedPorts": { "80/tcp": {} } });
+        tests::want(details["Config"] == expected, details)
+    });
 }
