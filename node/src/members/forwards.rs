@@ -1,5 +1,6 @@
 //! Keeps the stored forwards running, and follows the processes of all forwards. Those are in `cli/forward`.
 
+pub(crate) mod guards;
 mod launch;
 mod namesakes;
 mod report;

@@ -11,12 +11,12 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::checks::{check_outside_address, check_outside_socket};
 use super::faults::RecentFaults;
 use super::lookup::{LOOKUP_TIMEOUT, OutsideName, query_private};
 use super::stream::register;
 use crate::host::model::{ForwardedPort, PortAddress};
 use crate::host::projection::PATIENCE;
+use crate::members::forwards::guards::{check_outside_address, check_outside_socket};
 
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a container may take to accept a connection before the next is tried.
