@@ -47,6 +47,9 @@ fn text(explanation: &Explanation) -> Vec<Line> {
     }
     lines.push(String::new().into());
     let sum = match failed_step {
+        None if to.exposed && steps.iter().any(|step| step.state == StepState::Unknown) => {
+            "no step has failed, but those marked with ? could not be checked".to_owned()
+        }
         None => "all steps are ok".to_owned(),
         Some(kind) => format!("failed at {kind}: fix this first; it may explain later failures"),
     };

@@ -3,6 +3,7 @@
 pub(crate) mod guards;
 mod launch;
 mod namesakes;
+pub(crate) mod probe;
 mod report;
 pub(crate) mod status;
 
@@ -12,12 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use gossip::id::MemberId;
+use gossip::id::{HostId, MemberId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::launch::StartedForward;
 use self::launch::launch;
+use self::probe::{ProbeTargets, TargetState, probe_targets};
 pub use self::report::ForwardRow;
 use self::status::{ForwardStatus, StatusFile, remove_sockets};
 use crate::agent::{AgentState, Handle, Registry, TICK, interval, lost_at_restart};
@@ -67,6 +69,7 @@ impl Forwards {
 
         let source = forwards.clone();
         registry.findings.add(move |state, _| source.findings(state));
+        registry.answer(&forwards, Forwards::answer_probe);
         forwards
     }
 
@@ -77,6 +80,16 @@ impl Forwards {
 
     fn stored(&self) -> Arc<BTreeMap<String, Forward>> {
         self.handle.state.borrow().journal.host.forwards.clone()
+    }
+
+    async fn answer_probe(self: Arc<Self>, _: HostId, request: ProbeTargets) -> Option<Vec<TargetState>> {
+        let journal = self.handle.snapshot().journal;
+        let entry = journal
+            .get(&request.member)
+            .filter(|entry| entry.network == request.network && entry.discovery.exposed)?;
+        let row = self.rows().into_iter().find(|row| row.id == entry.container)?;
+        let ports = request.ports.map(|text| text.parse()).transpose().ok()?;
+        Some(probe_targets(&row, ports).await)
     }
 
     fn findings(&self, state: &AgentState) -> Vec<Finding> {

@@ -23,11 +23,12 @@ use crate::api::input::Query;
 use crate::certificates::clocks::ReadClock;
 use crate::diagnosis::ListDrift;
 use crate::diagnosis::explain::{
-    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, balance_step, check_path,
-    listen_step, outdated_host, rules_step,
+    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, Step, balance_step,
+    check_path, listen_step, outdated_host, rules_step, target_steps,
 };
 use crate::error::Error;
 use crate::host::policy::{AppSelector, RulePorts};
+use crate::members::forwards::probe::ProbeTargets;
 use crate::members::listeners;
 use crate::networks::subnets::hidden_routes;
 use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
@@ -93,7 +94,8 @@ pub(crate) async fn explain_path(
         api.agent.handle.ask(&from.host, &request, STATE_TIMEOUT).await.ok()
     };
     let listening = listeners::ask(&api.agent.handle, vec![(to.host.clone(), to.member.clone())]);
-    let ((near, far), path, listening) = tokio::join!(sides(api, &from, &to, stable), path, listening);
+    let ((near, far), path, listening, targets) =
+        tokio::join!(sides(api, &from, &to, stable), path, listening, exposed_targets(api, &to, ports));
     let state = api.state.borrow().clone();
     let app = |end: &PathEnd| find::record(&state.view, end).map(AppSelector::of);
     let rules = state.journal.host.rules.in_effect(to.network).zip(app(&from).zip(app(&to)));
@@ -102,8 +104,17 @@ pub(crate) async fn explain_path(
         stable.map(|address| balance_step(address, &from, &near)),
         listen_step(&to, listening.get(&to.member), ports),
     );
-    let others = balance.into_iter().chain(rules).chain([listen]).collect();
+    let others = balance.into_iter().chain(rules).chain([listen]).chain(targets).collect();
     check_path(from, to, &near, &far, path.and_then(link_state).as_ref(), others)
+}
+
+async fn exposed_targets(api: &ApiState, to: &PathEnd, ports: Option<RulePorts>) -> Vec<Step> {
+    if !to.exposed {
+        return Vec::new();
+    }
+    let ports = ports.map(|ports| ports.to_string());
+    let request = ProbeTargets { network: to.network, member: to.member.clone(), ports };
+    target_steps(to, api.agent.handle.ask(&to.host, &request, ProbeTargets::TIMEOUT).await.ok())
 }
 
 /// None for VXLAN, which the other steps cover.

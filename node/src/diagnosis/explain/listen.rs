@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use netplumb::sockets::{EPHEMERAL_PORTS_START, Listener};
 use netplumb::tables::IpProtocol;
 
-use super::steps::{failed, not_reported, ok};
+use super::steps::{failed, not_reported, ok, unknown};
 use super::{PathEnd, Step, StepKind};
 use crate::host::policy::RulePorts;
 use crate::host::projection::address6;
+use crate::members::forwards::probe::TargetState;
 use crate::members::listeners::written;
 
 /// `ports` are those that the client connects to, if that is known.
@@ -58,4 +59,28 @@ pub fn listen_step(to: &PathEnd, listeners: Option<&BTreeSet<Listener>>, ports: 
         ),
         _ => ok(kind, host, format!("the container listens on {all}")),
     }
+}
+
+/// The servers behind an exposed service. `targets` is None if its host has not tried them.
+pub(crate) fn target_steps(to: &PathEnd, targets: Option<Vec<TargetState>>) -> Vec<Step> {
+    let kind = StepKind::Listen;
+    let host = Some(&to.host);
+    let Some(targets) = targets else {
+        return vec![unknown(kind, host, "the agent did not try the exposed server")];
+    };
+
+    let mut steps = Vec::new();
+    for target in targets {
+        steps.push(match target {
+            TargetState::Up(text) => ok(kind, host, text),
+            TargetState::Unknown(text) => unknown(kind, host, text),
+            TargetState::Down(text) => failed(
+                kind,
+                host,
+                text,
+                format!("start that server, or check `warren expose ls` on {}", to.host),
+            ),
+        });
+    }
+    steps
 }

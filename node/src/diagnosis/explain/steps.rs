@@ -77,7 +77,7 @@ pub(super) fn failed(
     Step { step, host: host.cloned(), state: StepState::Failed, detail: detail.into(), hint }
 }
 
-fn unknown(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> Step {
+pub(super) fn unknown(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> Step {
     Step { step, host: host.cloned(), state: StepState::Unknown, detail: detail.into(), hint: None }
 }
 

@@ -130,7 +130,12 @@ fn a_port_is_closed_while_its_target_is_down_and_a_working_target_is_not_probed(
     server.set_nonblocking(true).unwrap();
     assert_eq!(server.incoming().map_while(Result::ok).count(), 1);
 
+    prints(b, "explain client db:3306", "all steps are ok");
+    prints(b, "explain client db:161/udp", "could not be checked");
     drop(server);
+    let unnoticed = b.shell("warren explain client db:3306");
+    assert!(unnoticed.code == 7 && unnoticed.stdout.contains("[::1]:3306 is not accepting"), "{unnoticed:?}");
+
     let address = client.addresses("db")[0];
     assert!(client.ask_tcp(address, 3306).is_err() && client.ask_udp(address, 161, 100).is_err());
     wait_for_finding(a, ("target-down", "db:3306"), seconds(10));
