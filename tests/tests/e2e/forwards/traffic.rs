@@ -114,3 +114,29 @@ fn connections_beyond_the_limit_are_reset() {
         a.netns().enter(|| ask_tcp(([127, 0, 0, 1], 3000).into(), b"x")).map_err(|error| error.to_string())
     });
 }
+
+#[test]
+fn a_late_udp_answer_arrives_as_the_guide_says() {
+    let lab = Lab::new("expose-late");
+    let [a] = &region(&lab, ["a"], "");
+    let client = client(a);
+
+    std::thread::scope(|scope| {
+        for (balance, port, delay_s) in [("always", 7001, 25), ("off", 7002, 40)] {
+            let server = a.netns().enter(|| UdpSocket::bind(("127.0.0.1", port))).unwrap();
+            server.set_read_timeout(Some(patience(seconds(10)))).unwrap();
+            a.shell(&format!("warren expose -d --network shop --balance {balance} {balance} {port}/udp"))
+                .ok();
+            prints(a, "ps", balance);
+            let socket = udp_client(client.netns(), (client.addresses(balance)[0], port).into());
+
+            scope.spawn(move || {
+                socket.send(b"question").unwrap();
+                let asker = server.recv_from(&mut [0; 8]).unwrap().1;
+                tests::wait::pause(seconds(delay_s));
+                server.send_to(b"answer", asker).unwrap();
+                assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 6, "{balance}");
+            });
+        }
+    });
+}
