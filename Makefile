@@ -17,7 +17,7 @@ PREFIX ?= /usr/local
 # On Debian, only root has these, and nft is there.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -68,7 +68,7 @@ share: ## the long tests of the areas that have changed: make share [BASE=7405e6
 differential: ## random Docker commands on a bridge and on warren: make differential SEEDS=1..200 [DOCKER=newest]
 	@.ci/deps test
 	$(BUILD) --bin warren
-	WARREN_SEEDS=$(SEEDS) $(if $(filter newest,$(DOCKER)),.ci/newest-docker) $(CARGO) test --workspace --test e2e -- ::differential:: --nocapture
+	WARREN_SEEDS=$(SEEDS) $(if $(filter newest,$(DOCKER)),.ci/newest-docker) $(CARGO) test --workspace --test e2e -- runtimes::differential:: catalog::differential:: --nocapture
 
 e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without installing it
 	@.ci/deps test
@@ -86,6 +86,11 @@ e2e-stack: ## real Traefik, Prometheus, PostgreSQL, Samba and Compose; needs mic
 	@.ci/deps stack
 	@.ci/server-root >/dev/null
 	@THREADS=$(or $(THREADS),2) CARGO="$(CARGO)" .ci/stack .ci/tests stack
+
+stack-differential: ## random stacks on two hosts, beside a Traefik on each docker.sock: make stack-differential SEEDS=1..100
+	@.ci/deps stack
+	$(BUILD) --bin warren
+	WARREN_SEEDS=$(SEEDS) .ci/stack $(CARGO) test --workspace --test e2e -- stack::differential:: --nocapture
 
 e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; needs root [MATCH=::life::]
 	@.ci/deps test

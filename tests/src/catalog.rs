@@ -93,13 +93,19 @@ impl Traefik {
     /// Starts `traefik` or `traefik-2`, with its Docker provider at a socket.
     #[track_caller]
     pub fn start(program: &str, netns: &Netns, endpoint: &Path) -> Traefik {
+        Traefik::start_with(program, netns, endpoint, "")
+    }
+
+    /// Like [`start`](Self::start), with more options.
+    #[track_caller]
+    pub fn start_with(program: &str, netns: &Netns, endpoint: &Path, more: &str) -> Traefik {
         let options = format!(
             "--entrypoints.web.address=:80 --global.checknewversion=false --providers.docker.exposedbydefault=false \
-             --providers.docker.endpoint=unix://{}",
+             --providers.docker.endpoint=unix://{} {more}",
             endpoint.display()
         );
         let command = netns.command(&stack_program(program).display().to_string());
-        Traefik { netns: netns.clone(), _process: Background::start(command, &options) }
+        Traefik { netns: netns.clone(), _process: Background::start(command, options.trim_end()) }
     }
 
     /// The options of `docker run` that route a host name to a container's lowest exposed port.

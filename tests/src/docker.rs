@@ -192,7 +192,8 @@ impl Docker {
         self.client("docker-compose", dir, args)
     }
 
-    fn client(&self, program: &str, dir: &Path, args: &[&str]) -> Outcome {
+    /// Runs another client against this daemon, in the directory `dir`.
+    pub fn client(&self, program: &str, dir: &Path, args: &[&str]) -> Outcome {
         let mut command = process::command(program, process::Place::Here);
         command.env("DOCKER_HOST", format!("unix://{}", self.socket().display()));
         command.env("BUILDX_CONFIG", self.dir.join("buildx")).current_dir(dir);

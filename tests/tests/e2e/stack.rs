@@ -1,5 +1,8 @@
 //! The programs of people's stacks, unchanged. Comments name the public reports about other products that a check repeats.
 
+mod collisions;
+mod differential;
 mod expose;
 mod guide;
 mod traefik;
+mod two_stacks;
