@@ -52,6 +52,11 @@ mod v0_7_0 {
     fn links_carry_uploads_at_each_step_of_an_upgrade() {
         upgrade::links::upload_at_each_step(Release::V0_7_0);
     }
+
+    #[test]
+    fn an_old_hosts_stack_stays_apart_and_its_token_is_withdrawn_after_the_upgrade() {
+        upgrade::stacks::separate_and_withdraw(Release::V0_7_0);
+    }
 }
 
 mod v0_6_0 {

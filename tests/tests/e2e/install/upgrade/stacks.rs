@@ -1,4 +1,4 @@
-//! The catalog and internal networks beside a host that knows neither.
+//! The catalog, internal networks, exposed services and invitations beside an older host.
 
 use tests::catalog::CatalogClient;
 use tests::docker::Docker;
@@ -37,4 +37,40 @@ pub fn name_and_upgrade(release: Release) {
     for code in ["catalog-host-missing", "internal-ignored"] {
         wait_for_no_finding(new, code, seconds(20));
     }
+}
+
+pub fn separate_and_withdraw(release: Release) {
+    let lab = Lab::new("upgrade-apart");
+    let hosts = ["new", "old"].map(|name| lab.host(name));
+    let [new, old] = &hosts;
+    let docker = Docker::start(old);
+    old.install(&release.binary());
+    old.make_issuer();
+    lab::start(&hosts);
+    new.shell("warren network create shop").ok();
+    has_network(&docker);
+
+    let proxies = [new.container("near"), old.container("far")];
+    for proxy in &proxies {
+        proxy.join("shop", "proxy", "web");
+    }
+    serve(&docker, "files", "--network shop -l traefik.http.routers.private.rule=Host(`private`)");
+    new.shell("warren expose -d --network shop files 80 --beside-containers -l traefik.enable=true").ok();
+    CatalogClient::new(old, proxies[1].netns()).wait_for(&["files", "files"]);
+    let catalog = CatalogClient::new(new, proxies[0].netns());
+    catalog.wait_for(&["files", "files"]);
+    let list = catalog.call("GET /containers/json").body;
+    assert!(list.contains(r#""traefik.http.routers.private.service":"files-for-private""#), "{list}");
+
+    let withdrawal = format!("warren invite rm {}", old.shell("warren invite").token());
+    new.shell(&withdrawal).refused(7, &["upgrade warren there"]);
+    old.shell("warren expose -d --network shop db 5432").ok();
+    old.stop_agent();
+    old.install(&process::warren());
+    old.restart_agent();
+    old.shell(&withdrawal).ok();
+
+    old.shell("warren forward restart").ok();
+    let program = std::fs::read_link(format!("/proc/{}/exe", old.forward_pids()[0])).unwrap();
+    assert_eq!(program, process::warren().canonicalize().unwrap());
 }
