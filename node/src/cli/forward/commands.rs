@@ -10,7 +10,7 @@ use serde_json::json;
 use super::checks::check_form;
 use super::process::{ForwardProcess, StartReason};
 use super::ssh_session::is_broken_pipe;
-use super::syntax::first_port;
+use super::syntax::{first_port, is_first_port_udp};
 use crate::api::NetworkDetail;
 use crate::cli::output::{self, Output, note};
 use crate::client::Client;
@@ -155,11 +155,17 @@ fn cells(row: &ForwardRow) -> Vec<String> {
 
 fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Result<&'r ForwardRow, Error> {
     let mut matches = Vec::new();
+    let is_udp = is_first_port_udp(name);
     let plain = first_port(name).to_ascii_lowercase();
     for spelling in [name, &plain, &plain.replace("localhost:", "127.0.0.1:")] {
         if matches.is_empty() {
             matches.extend(rows.iter().filter(|row| {
-                row.id == spelling || row.forward.ports.iter().any(|port| has_name(port, spelling))
+                row.id == spelling
+                    || row
+                        .forward
+                        .ports
+                        .iter()
+                        .any(|port| is_udp != Some(!port.udp) && has_name(port, spelling))
             }));
         }
     }

@@ -16,7 +16,8 @@ const LISTEN_FORMS: &str = "use a port, an address such as 127.0.0.1:8080, or a 
 const TARGET_FORM: &str = "use a container's name and its port, such as api:3000; --listen or 8080=api:3000 sets the host's port, and \
                            `warren expose` leads the other way";
 const EXPOSED_FORMS: &str = "use an address or a name with a port, such as 127.0.0.1:5432, [::1]:5432 or nas.lan:161/udp; \
-                             80=127.0.0.1:8080 gives the containers another port";
+                             80=127.0.0.1:8080 gives the containers another port. A range starts at its lowest \
+                             port, and a URL has no path";
 
 /// Text without the protocol of `8080/tcp`, `udp/53` or `tcp://api:3000`.
 struct WithoutProtocol<'a> {
@@ -82,11 +83,14 @@ pub(super) fn first_port(text: &str) -> String {
     let listener = text.split('=').next().unwrap_or(text);
     match PortList::read(listener, None, EXPOSED_FORMS) {
         Ok(PortList { host, ports }) if host.is_empty() => ports[0].number.to_string(),
-        Ok(PortList { host, ports }) => {
-            format!("{host}:{}{}", ports[0].number, if ports[0].is_udp { "/udp" } else { "" })
-        }
+        Ok(PortList { host, ports }) => format!("{host}:{}", ports[0].number),
         Err(_) => listener.to_owned(),
     }
+}
+
+/// Whether that port is UDP. None if the text does not say.
+pub(super) fn is_first_port_udp(text: &str) -> Option<bool> {
+    text.split(['=', ',']).find_map(|part| without_protocol(part).is_udp)
 }
 
 /// `HOST:PORT,FIRST-LAST`, with at least one port.
