@@ -66,7 +66,8 @@ impl ListingAdvice {
             Omission::Undescribed => ListingAdvice::new(
                 "neither Docker nor Podman has described it yet",
                 format!(
-                    "if it is a container of Podman, run `systemctl enable --now podman.socket` on {host}"
+                    "if it is a container of Podman, run `systemctl enable --now podman.socket` on {host}. Pods, \
+                     allocations, and the processes of `warren forward` and `warren run` are never listed"
                 ),
             ),
             Omission::Unlabelled => ListingAdvice::new(
@@ -162,7 +163,7 @@ fn unshared_label(
         some_names(&hosts)
     );
     let mut fix = format!(
-        "On each of these hosts, add the label under [catalog] in /etc/warren/agent.toml, as in `labels = {labels:?}`, and run `warren up`"
+        "On each of these hosts, add the label under [catalog] in /etc/warren/agent.toml, as in `labels = {labels:?}`, and run `warren up --no-token`"
     );
     if hosts.iter().any(|host| !listing.shared_labels.contains_key(*host)) {
         fix += ". If the finding stays, upgrade warren there";

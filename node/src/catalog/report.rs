@@ -77,7 +77,7 @@ pub(crate) fn rows(catalog: &Catalog, state: &AgentState) -> Vec<CatalogRow> {
         let key = MemberKey::new(host, *network, member);
         let row = report.bare_row(&key, record);
         for container in listed.get(&key).into_iter().flatten() {
-            rows.push(report.listed_row(row.clone(), container));
+            rows.push(report.listed_row(row.clone(), container, record));
         }
         if !listed.contains_key(&key) || listing.omissions.contains_key(&key) {
             rows.push(report.omitted_row(row, &key));
@@ -124,9 +124,21 @@ impl CatalogReport<'_> {
         }
     }
 
-    fn listed_row(&self, mut row: CatalogRow, container: &ListedContainer) -> CatalogRow {
+    fn listed_row(
+        &self,
+        mut row: CatalogRow,
+        container: &ListedContainer,
+        record: &MemberRecord,
+    ) -> CatalogRow {
         row.listed = true;
         self.describe(&mut row, &container.description);
+
+        if record.discovery.exposed && container.health().is_some() {
+            row.reason = Some("one of its targets is down".to_owned());
+            row.fix =
+                Some(format!("Traefik skips it until all are up; see `warren expose ls` on {}", row.host));
+            return row;
+        }
 
         row.reason = match container.health() {
             Some(HealthStatus::Starting) => {

@@ -19,7 +19,8 @@ use crate::members::attach::Balance;
     override_usage = "warren expose [OPTIONS] --network <NETWORK> <NAME> <TARGET>...\n       warren expose <COMMAND>",
     long_about = "Give a service outside of containers a name in a private network, until interrupted, or with -d for \
                   good.\n\nThis host connects to the service on behalf of the containers. Only the listed ports are reachable, \
-                  and the host gets no interface or route. Hosts that expose the same name share its connections."
+                  and the host gets no interface or route. Hosts that expose the same name share its connections. \
+                  `warren forward restart` also restarts exposed services."
 )]
 pub struct ExposeArgs {
     #[command(subcommand)]

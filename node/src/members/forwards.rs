@@ -133,7 +133,7 @@ impl Forwards {
         if let Some(other) = self.stored().get(&id).filter(|other| !other.is_same_as(&forward)) {
             let command = other.command;
             let message =
-                format!("{} is stored already, with other ports or options", report::summary(other));
+                format!("{} is stored already, with other ports, labels or options", report::summary(other));
             return Err(Error::conflict(message)
                 .hint(format!("run `warren {command} rm {id}`, and then name all ports in one command")));
         }

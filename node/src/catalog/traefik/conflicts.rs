@@ -194,8 +194,10 @@ fn contradiction(kind: &str, name: &ObjectName, both: &str) -> Finding {
 fn renaming(kind: &str, name: &ObjectName) -> String {
     format!(
         "Give the {kind} another name in one of them, in the labels {} and where they are referred to. If they are replicas, \
-         give both the same router and service",
-        name.label(&format!("{kind}s"), "*")
+         give both the same labels, including traefik.{}.services.NAME.loadbalancer.server.port: without that, Traefik names \
+         each one's service after its container",
+        name.label(&format!("{kind}s"), "*"),
+        name.protocol
     )
 }
 

@@ -107,7 +107,7 @@ fn withdraw(client: &Client, ids: &[String], out: &Output) -> Result<ExitCode, E
     });
     for row in rows.iter().filter(|row| !row.used_by.is_empty()) {
         note(&format!(
-            "{} has admitted {}: {}. A host keeps its access until you run `warren region revoke HOST`",
+            "{} has admitted {}: {}. A host that is not revoked yet keeps its access until you run `warren region revoke HOST`",
             row.id,
             count(row.used_by.len(), "host"),
             some_names(&row.used_by)

@@ -57,6 +57,7 @@ pub fn listen_step(to: &PathEnd, listeners: Option<&BTreeSet<Listener>>, ports: 
             format!("nothing listens on port {ports}; the container listens on {all}"),
             "check the port, and the container's log",
         ),
+        _ if to.exposed => ok(kind, host, format!("warren listens on {all} for the exposed service")),
         _ => ok(kind, host, format!("the container listens on {all}")),
     }
 }

@@ -215,6 +215,10 @@ fn an_exposed_service_is_listed_only_with_labels() {
     b.shell(&format!("warren expose rm nas && {EXPOSE} -l users=admin:hash=")).ok();
     b.shell("warren forward restart nas").ok();
     catalog.wait_for(&["nas"]);
+    tests::eventually(seconds(10), "nothing listens at the target", || {
+        let report = a.shell("warren catalog nas");
+        tests::want(report.stdout.contains("one of its targets is down"), report)
+    });
     let command_line = std::fs::read_to_string(format!("/proc/{}/cmdline", b.forward_pids()[0])).unwrap();
     assert!(!command_line.contains("hash"), "{command_line}");
     tests::eventually(seconds(10), "it has its labels and its port", || {
