@@ -2,6 +2,7 @@
 
 mod agent;
 mod catalog;
+mod choices;
 mod config;
 mod confirmed;
 mod deprecated;

@@ -44,7 +44,7 @@ pub struct ExposeArgs {
     #[arg(long)]
     group: Option<String>,
     /// Whether the name resolves to a stable address: always or off
-    #[arg(long, default_value = "always", hide_possible_values = true)]
+    #[arg(long, default_value = "always", hide_possible_values = true, value_parser = super::choices::balance())]
     balance: Balance,
     /// Allow a name that containers have too; clients then reach any of them
     #[arg(long)]

@@ -56,7 +56,7 @@ pub struct What {
     #[arg(long)]
     pub forward: Option<Switch>,
     /// Whether the container's names resolve to a stable address [default: on]
-    #[arg(long)]
+    #[arg(long, value_parser = super::choices::balance())]
     pub balance: Option<Balance>,
     /// How long to wait for the other hosts to confirm the member, in milliseconds
     #[arg(long, default_value_t = 250, value_name = "MS")]

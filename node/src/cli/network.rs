@@ -47,7 +47,7 @@ enum NetworkCommand {
         #[arg(long)]
         balance: Option<Switch>,
         /// How the rules between apps apply; see `warren allow` [default: unchanged, or off for a new network]
-        #[arg(long, value_name = "MODE")]
+        #[arg(long, value_name = "MODE", value_parser = super::choices::rule_mode())]
         rules: Option<RuleMode>,
         /// Enforce rules even if that cuts observed traffic
         #[arg(short, long, requires = "rules")]
@@ -89,7 +89,7 @@ enum NetworkCommand {
         #[arg(long, group = "settings", num_args = 0..=1, default_missing_value = "on")]
         internal: Option<Switch>,
         /// How the rules between apps apply; see `warren allow`. Only an issuer can set this
-        #[arg(long, value_name = "MODE", group = "settings")]
+        #[arg(long, value_name = "MODE", group = "settings", value_parser = super::choices::rule_mode())]
         rules: Option<RuleMode>,
         /// Enforce rules even if that cuts observed traffic
         #[arg(short, long, requires = "rules")]

@@ -21,20 +21,7 @@ use super::rule::{AllowRule, AppSelector};
 pub const RULES_MAX: usize = 2000;
 
 /// How a network's rules apply.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-    clap::ValueEnum,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleMode {
     /// Every member reaches every other
@@ -145,7 +132,7 @@ impl Policy {
 
     /// The mode. An unknown one enforces.
     pub fn mode(&self) -> RuleMode {
-        clap::ValueEnum::from_str(&self.mode.1, false).unwrap_or(RuleMode::Enforce)
+        serde_json::from_value(self.mode.1.as_str().into()).unwrap_or(RuleMode::Enforce)
     }
 
     /// Whether this host has lost the rules. Then this policy allows nothing, and no other host has it.
