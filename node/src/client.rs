@@ -246,10 +246,10 @@ mod tests {
     async fn an_attach_leaves_out_the_fields_that_an_older_agent_rejects() {
         let older = async |Json(body): Json<Value>| {
             let fields = ["container_id", "stable_name", "aliases", "warnings"];
-            match fields.iter().find(|field| body.get(field).is_some()) {
+            crate::problem::Rejection::from(match fields.iter().find(|field| body.get(field).is_some()) {
                 Some(field) => Error::invalid(format!("unknown field `{field}`, expected one of `app`")),
                 None => Error::conflict("understood"),
-            }
+            })
         };
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("warren.sock");

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::findings::Findings;
+use crate::host::allocation::{AllocationRequest, AllocationResponse};
 
 /// A request from one agent to another.
 pub(crate) trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
@@ -24,6 +25,15 @@ pub(crate) trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
     /// Whether a limited host may send it. By default, it may not.
     fn is_within(&self, _: &Limit) -> bool {
         false
+    }
+}
+
+impl HostRequest for AllocationRequest {
+    const NAME: &'static [&'static str] = &["allocate"];
+    type Response = AllocationResponse;
+
+    fn is_within(&self, limit: &Limit) -> bool {
+        self.resource().is_within(limit)
     }
 }
 

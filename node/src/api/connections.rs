@@ -17,6 +17,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
+use super::problem::Rejection;
 use crate::error::Error;
 
 /// How long the head of a request may take to arrive, and how long a connection may be idle.
@@ -66,7 +67,8 @@ pub(super) async fn limit_puts(State(free): State<Arc<Semaphore>>, request: Requ
     }
     match free.try_acquire() {
         Ok(_permit) => next.run(request).await,
-        Err(_) => Error::unavailable("too many attaches are in progress").hint("try again").into_response(),
+        Err(_) => Rejection::from(Error::unavailable("too many attaches are in progress").hint("try again"))
+            .into_response(),
     }
 }
 

@@ -19,11 +19,11 @@ use crate::error::Error;
 pub(crate) struct Path<T>(pub T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
-    type Rejection = Error;
+    type Rejection = Rejection;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Error> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Rejection> {
         let path = extract::Path::from_request_parts(parts, state).await;
-        path.map(|extract::Path(path)| Path(path)).map_err(|e| Error::invalid(e.body_text()))
+        path.map(|extract::Path(path)| Path(path)).map_err(|e| Error::invalid(e.body_text()).into())
     }
 }
 
@@ -39,11 +39,11 @@ impl<T: JsonSchema> OperationInput for Path<T> {
 pub(crate) struct Query<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
-    type Rejection = Error;
+    type Rejection = Rejection;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Error> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Rejection> {
         let query = extract::Query::from_request_parts(parts, state).await;
-        query.map(|extract::Query(query)| Query(query)).map_err(|e| Error::invalid(e.body_text()))
+        query.map(|extract::Query(query)| Query(query)).map_err(|e| Error::invalid(e.body_text()).into())
     }
 }
 

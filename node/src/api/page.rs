@@ -31,6 +31,7 @@ use super::input::Query;
 use super::v1::map::network_map;
 use super::v1::status::status_of;
 use super::v1::{diagnose, find};
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::traffic::{Edge, TrafficMap};
 use scene::Scene;
@@ -150,7 +151,7 @@ pub(super) async fn page(
     State(api): State<ApiState>,
     Extension(limits): Extension<PageLimits>,
     Query(query): Query<PageQuery>,
-) -> Result<(StatusCode, [(HeaderName, String); 2], Html<String>), Error> {
+) -> Result<(StatusCode, [(HeaderName, String); 2], Html<String>), Rejection> {
     let _visitor = limits.admit()?;
     let network = scene::find_network(&api.state.borrow().view, query.network.as_deref());
     let status =
@@ -200,10 +201,10 @@ pub(super) async fn explain(
     Extension(limits): Extension<PageLimits>,
     headers: HeaderMap,
     Query(query): Query<EdgeQuery>,
-) -> Result<Html<String>, Error> {
+) -> Result<Html<String>, Rejection> {
     if !headers.contains_key(PAGE_HEADER) {
         let error = Error::invalid(format!("the header {PAGE_HEADER} is missing"));
-        return Err(error.hint("select an edge on the status page, or run `warren explain`"));
+        return Err(error.hint("select an edge on the status page, or run `warren explain`").into());
     }
     let _visitor = limits.admit()?;
     let missing = || {
@@ -211,7 +212,7 @@ pub(super) async fn explain(
     };
     let view = api.state.borrow().view.clone();
     if !view.hosts.values().any(|host| host.records.networks.contains_key(&query.network)) {
-        return Err(missing());
+        return Err(missing().into());
     }
     let map = map_of(&api, &limits, query.network).await?;
     let is_wanted = |edge: &&Edge| edge.from.to_string() == query.from && edge.to.to_string() == query.to;

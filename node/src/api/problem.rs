@@ -13,6 +13,7 @@ use crate::error::{Error, ErrorKind, Problem};
 pub(super) const JSON: &str = "application/problem+json";
 
 /// An error with its HTTP status, which may be more precise than the default status for its `ErrorKind`.
+#[derive(Debug)]
 pub(crate) struct Rejection {
     status: StatusCode,
     error: Error,
@@ -66,18 +67,8 @@ impl From<JsonRejection> for Rejection {
 }
 
 // `routes` documents which errors an operation returns.
-impl OperationOutput for Error {
-    type Inner = Problem;
-}
-
 impl OperationOutput for Rejection {
     type Inner = Problem;
-}
-
-impl IntoResponse for Error {
-    fn into_response(self) -> Response {
-        Rejection::from(self).into_response()
-    }
 }
 
 impl IntoResponse for Rejection {
@@ -95,9 +86,10 @@ impl IntoResponse for Rejection {
     }
 }
 
-pub(super) async fn path_not_found() -> Error {
+pub(super) async fn path_not_found() -> Rejection {
     Error::not_found("this path does not exist")
         .hint("paths start with /v1/; GET /v1/openapi.json lists them")
+        .into()
 }
 
 pub(super) async fn method_not_allowed() -> Rejection {

@@ -13,6 +13,7 @@ use netplumb::Kernel as _;
 
 use super::ApiState;
 use super::problem::misdirected;
+use crate::api::problem::Rejection;
 use crate::config::Config;
 use crate::error::Error;
 use crate::host::projection;
@@ -77,7 +78,7 @@ fn is_own(host: &HeaderValue, names: &[String]) -> bool {
 
 pub(super) async fn metrics(
     State(api): State<ApiState>,
-) -> Result<([(HeaderName, &'static str); 1], String), Error> {
+) -> Result<([(HeaderName, &'static str); 1], String), Rejection> {
     let state = api.state.borrow().clone();
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(state.journal.durable())).await;
     let ledger = state.ledger();

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join_all;
-use gossip::Limit;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::MemberState;
 use tokio::time::{Instant, sleep_until};
 
-use crate::agent::{Handle, HostRequest};
-use crate::error::{Error, ErrorKind};
+use crate::agent::Handle;
+use crate::error::Error;
 use crate::host::allocation::allocator::{Allocation, AllocationError, ResourceHolder};
 use crate::host::allocation::{AllocationRequest, AllocationResponse, Attempt, Next, Requirements};
 use crate::host::model::Entry;
@@ -24,15 +23,6 @@ pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const RETRY: Duration = Duration::from_millis(20);
 /// Shortest delay that is reported to the caller.
 const NOTICEABLE: Duration = Duration::from_millis(500);
-
-impl HostRequest for AllocationRequest {
-    const NAME: &'static [&'static str] = &["allocate"];
-    type Response = AllocationResponse;
-
-    fn is_within(&self, limit: &Limit) -> bool {
-        self.resource().is_within(limit)
-    }
-}
 
 /// The result of one round of an allocation.
 pub(crate) type Round<T> = Result<T, Blocked>;
@@ -194,26 +184,4 @@ fn describe(
     };
     let left = if record.state == MemberState::Released { ", which has just left the network" } else { "" };
     Some(format!("{who} on host {host}{left}"))
-}
-
-impl From<AllocationError> for Error {
-    fn from(error: AllocationError) -> Error {
-        let (kind, hint) = match &error {
-            AllocationError::OutsideSubnet(..) => {
-                (ErrorKind::Conflict, "choose an address inside the subnet, or omit --address")
-            }
-            AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address to get a free one"),
-            AllocationError::OrdinalHeld { .. } => {
-                (ErrorKind::Conflict, "omit --ordinal to get the next free one")
-            }
-            AllocationError::Full { .. } => (
-                ErrorKind::Conflict,
-                "detach members, or use another network; a full network reuses released addresses immediately",
-            ),
-            AllocationError::Unreachable { .. } | AllocationError::NotReady { .. } => {
-                (ErrorKind::Unavailable, "try again; `warren hosts` shows which hosts respond")
-            }
-        };
-        Error::new(kind, error.to_string()).hint(hint)
-    }
 }

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::find::find;
 use crate::api::ApiState;
 use crate::api::input::Query;
+use crate::api::problem::Rejection;
 use crate::catalog::report::{CatalogRow, rows};
 use crate::error::Error;
 
@@ -20,7 +21,7 @@ pub(crate) struct CatalogQuery {
 pub(crate) async fn list(
     State(api): State<ApiState>,
     Query(query): Query<CatalogQuery>,
-) -> Result<Json<Vec<CatalogRow>>, Error> {
+) -> Result<Json<Vec<CatalogRow>>, Rejection> {
     let state = api.agent.handle.snapshot();
     let mut rows = rows(&api.agent.catalog, &state);
     let Some(name) = query.name else { return Ok(Json(rows)) };
@@ -30,7 +31,7 @@ pub(crate) async fn list(
     if rows.is_empty() {
         return Err(Error::not_found(format!("no running container in a private network is called {name}"))
             .hint("check its name, and that it runs; one that is only on a bridge also needs the proxy's private network. List one on the host's \
-                   network, or a server outside of containers, with `warren expose --label`"));
+                   network, or a server outside of containers, with `warren expose --label`").into());
     }
     Ok(Json(rows))
 }

@@ -20,6 +20,7 @@ use super::find;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
+use crate::api::problem::Rejection;
 use crate::certificates::clocks::ReadClock;
 use crate::diagnosis::ListDrift;
 use crate::diagnosis::explain::{
@@ -61,7 +62,7 @@ pub(crate) struct ExplainQuery {
 pub(crate) async fn explain(
     State(api): State<ApiState>,
     Query(query): Query<ExplainQuery>,
-) -> Result<Json<Explanation>, Error> {
+) -> Result<Json<Explanation>, Rejection> {
     let state = api.state.borrow().clone();
     let (name, ports) = match query.to.rsplit_once(':').filter(|_| query.to.parse::<IpAddr>().is_err()) {
         // The name of a CNI attachment may have a colon.
@@ -291,10 +292,12 @@ pub struct PingReply {
 pub(crate) async fn ping(
     State(api): State<ApiState>,
     Query(query): Query<PingQuery>,
-) -> Result<Json<PingReply>, Error> {
+) -> Result<Json<PingReply>, Rejection> {
     let bytes = query.bytes.unwrap_or(84);
     if !(PACKET_BYTES_MIN..=PACKET_BYTES_MAX).contains(&bytes) {
-        return Err(Error::invalid(format!("size must be {PACKET_BYTES_MIN} to {PACKET_BYTES_MAX} bytes")));
+        return Err(
+            Error::invalid(format!("size must be {PACKET_BYTES_MIN} to {PACKET_BYTES_MAX} bytes")).into()
+        );
     }
     let (from, to) = endpoints(&api, &query)?;
     let state = api.state.borrow().clone();

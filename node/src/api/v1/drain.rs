@@ -11,6 +11,7 @@ use super::confirmed::Confirmed;
 use super::find;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::members::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
@@ -47,10 +48,12 @@ pub struct DrainResponse {
 pub(crate) async fn drain(
     State(api): State<ApiState>,
     body: Option<Body<DrainRequest>>,
-) -> Result<Json<DrainResponse>, Error> {
+) -> Result<Json<DrainResponse>, Rejection> {
     if body.as_ref().is_some_and(|Body(request)| request.require_successor) {
         let message = "require_successor applies to containers, not to a whole host";
-        return Err(Error::invalid(message).hint("drain the host's containers first, with POST /v1/drains"));
+        return Err(Error::invalid(message)
+            .hint("drain the host's containers first, with POST /v1/drains")
+            .into());
     }
 
     let draining = body.is_none_or(|Body(request)| request.draining);
@@ -100,26 +103,27 @@ pub(crate) async fn drain_container(
     State(api): State<ApiState>,
     Path(ContainerPath { id }): Path<ContainerPath>,
     body: Option<Body<DrainRequest>>,
-) -> Result<Json<DrainedContainer>, Error> {
+) -> Result<Json<DrainedContainer>, Rejection> {
     let DrainRequest { draining, timeout_s, require_successor } = match body {
         Some(Body(request)) => request,
         None => DrainRequest { draining: true, timeout_s: None, require_successor: false },
     };
     let request = DrainsRequest { containers: vec![id], draining, timeout_s, require_successor };
     let Json(mut drained) = drain_containers(State(api), Body(request)).await?;
-    drained.pop().map(Json).ok_or_else(|| Error::failed("the drain has no result"))
+    Ok(drained.pop().map(Json).ok_or_else(|| Error::failed("the drain has no result"))?)
 }
 
 pub(crate) async fn drain_containers(
     State(api): State<ApiState>,
     Body(DrainsRequest { containers: ids, draining, timeout_s, require_successor }): Body<DrainsRequest>,
-) -> Result<Json<Vec<DrainedContainer>>, Error> {
+) -> Result<Json<Vec<DrainedContainer>>, Rejection> {
     let timeout = timeout_s.map_or(DRAIN_TIMEOUT, Duration::from_secs);
     if timeout > TIMEOUT_MAX {
         let message =
             format!("a drain cannot wait {} s: the limit is {} s", timeout.as_secs(), TIMEOUT_MAX.as_secs());
         return Err(Error::invalid(message)
-            .hint("give a slow successor a health check, and drain once it is healthy"));
+            .hint("give a slow successor a health check, and drain once it is healthy")
+            .into());
     }
 
     let mut containers: Vec<Vec<Entry>> = Vec::new();
@@ -136,9 +140,9 @@ pub(crate) async fn drain_containers(
     };
     // The server drops this future if the caller leaves, but not the task.
     match tokio::spawn(set_draining(api, containers, draining, options)).await {
-        Ok(drained) => drained.map(Json),
-        Err(error) if error.is_cancelled() => Err(Error::stopping()),
-        Err(error) => Err(Error::failed(format!("the drain task failed: {error}"))),
+        Ok(drained) => Ok(Json(drained?)),
+        Err(error) if error.is_cancelled() => Err(Error::stopping().into()),
+        Err(error) => Err(Error::failed(format!("the drain task failed: {error}")).into()),
     }
 }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::AgentState;
 use crate::api::ApiState;
+use crate::api::problem::Rejection;
 use crate::diagnosis::ListFindings;
 use crate::error::Error;
 use crate::finding::Finding;
@@ -36,11 +37,12 @@ pub struct HostFindings {
     pub error: Option<String>,
 }
 
-pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<Vec<HostFindings>>, Error> {
+pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<Vec<HostFindings>>, Rejection> {
     let state = api.state.borrow().clone();
     if state.here.limit.is_set() {
         return Err(Error::permission_denied("a limited host cannot see the findings of other hosts")
-            .hint("run the command on a host without a limit"));
+            .hint("run the command on a host without a limit")
+            .into());
     }
 
     // Ephemeral hosts are expected to die.

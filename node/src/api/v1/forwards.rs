@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::host::model::Forward;
 use crate::members::forwards::{ForwardRow, StartedForward};
@@ -25,7 +26,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<ForwardRow>> {
 pub(crate) async fn add(
     State(api): State<ApiState>,
     Body(mut forward): Body<Forward>,
-) -> Result<Json<StartedForward>, Error> {
+) -> Result<Json<StartedForward>, Rejection> {
     // A network has one id for its forwards, whether it is given by name or by id.
     if forward.network.name().is_none() {
         forward.network =
@@ -33,13 +34,13 @@ pub(crate) async fn add(
     }
 
     // The task goes on if the caller leaves.
-    tokio::spawn(api.agent.forwards.clone().add(forward)).await.map_err(|_| Error::stopping())?.map(Json)
+    Ok(Json(tokio::spawn(api.agent.forwards.clone().add(forward)).await.map_err(|_| Error::stopping())??))
 }
 
 pub(crate) async fn remove(
     State(api): State<ApiState>,
     Path(ForwardPath { id }): Path<ForwardPath>,
-) -> Result<NoContent, Error> {
+) -> Result<NoContent, Rejection> {
     tokio::spawn(api.agent.forwards.clone().remove(id.clone())).await.map_err(|_| Error::stopping())??;
 
     let member = api.state.borrow().journal.live().find(|entry| entry.container == id).cloned();
@@ -52,9 +53,10 @@ pub(crate) async fn remove(
 pub(crate) async fn restart(
     State(api): State<ApiState>,
     Path(ForwardPath { id }): Path<ForwardPath>,
-) -> Result<Json<StartedForward>, Error> {
-    tokio::spawn(api.agent.forwards.clone().replace_process(id))
-        .await
-        .map_err(|_| Error::stopping())?
-        .map(Json)
+) -> Result<Json<StartedForward>, Rejection> {
+    Ok(Json(
+        tokio::spawn(api.agent.forwards.clone().replace_process(id))
+            .await
+            .map_err(|_| Error::stopping())??,
+    ))
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::{Path, Query};
-use crate::error::Error;
+use crate::api::problem::Rejection;
 use crate::host::limit;
 use crate::paths::plan::from_outside;
 use crate::paths::report::PathDetail;
@@ -103,7 +103,7 @@ pub struct Readmission {
 pub(crate) async fn readmit(
     State(api): State<ApiState>,
     Path(HostPath { host }): Path<HostPath>,
-) -> Result<Json<Readmission>, Error> {
+) -> Result<Json<Readmission>, Rejection> {
     let until = api.agent.issuer.readmit(host.clone()).await?;
     Ok(Json(Readmission { host, until }))
 }
@@ -119,7 +119,7 @@ pub(crate) async fn remove(
     State(api): State<ApiState>,
     Path(HostPath { host }): Path<HostPath>,
     Query(query): Query<RemoveHostQuery>,
-) -> Result<NoContent, Error> {
+) -> Result<NoContent, Rejection> {
     api.agent.region.remove_host(host.clone(), query.force).await?;
     api.agent.region.save_removal(&host, &api.agent.store).await?;
     Ok(NoContent)

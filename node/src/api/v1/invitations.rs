@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
+use crate::api::problem::Rejection;
 use crate::certificates::invitations::{self, InvitationList, InvitationRow, invitation_id};
 use crate::certificates::{InvitationTerms, limits};
 use crate::config::{GOSSIP_PORT, seed};
@@ -87,41 +88,44 @@ pub(crate) struct InvitationPath {
     id: String,
 }
 
-pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<InvitationList>, Error> {
-    invitations::list(&api.agent.handle).await.map(Json)
+pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<InvitationList>, Rejection> {
+    Ok(Json(invitations::list(&api.agent.handle).await?))
 }
 
 pub(crate) async fn withdraw(
     State(api): State<ApiState>,
     Path(InvitationPath { id }): Path<InvitationPath>,
-) -> Result<Json<InvitationRow>, Error> {
-    invitations::withdraw(&api.agent.handle, &id).await.map(Json)
+) -> Result<Json<InvitationRow>, Rejection> {
+    Ok(Json(invitations::withdraw(&api.agent.handle, &id).await?))
 }
 
 pub(crate) async fn invite(
     State(api): State<ApiState>,
     body: Option<Body<InvitationRequest>>,
-) -> Result<Json<Invitation>, Error> {
+) -> Result<Json<Invitation>, Rejection> {
     let InvitationRequest { ttl_s, uses, to, networks, all_networks, ephemeral } =
         body.map(|Body(request)| request).unwrap_or_default();
     let lifetime = Duration::from_secs(ttl_s);
     if lifetime.is_zero() || lifetime > INVITATION_LIFETIME_MAX {
         let message = format!("an invitation cannot last for {ttl_s} s");
-        return Err(Error::invalid(message).hint("choose 1 s to 30 days"));
+        return Err(Error::invalid(message).hint("choose 1 s to 30 days").into());
     }
     if !(1..=USES_MAX).contains(&uses) {
         let message = format!("an invitation cannot admit {uses} hosts");
-        return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")));
+        return Err(Error::invalid(message).hint(format!("choose 1 to {USES_MAX}")).into());
     }
     if ephemeral && to.is_some() {
         return Err(Error::invalid(
             "an ephemeral host has to dial the region, because nobody calls it after its removal",
         )
-        .hint("leave out `to` or `ephemeral`"));
+        .hint("leave out `to` or `ephemeral`")
+        .into());
     }
     let to = to.map(|to| callable(&api, &to)).transpose()?;
     let limit = match (&networks, all_networks) {
-        (Some(_), true) => return Err(Error::invalid("`networks` and `all_networks` exclude each other")),
+        (Some(_), true) => {
+            return Err(Error::invalid("`networks` and `all_networks` exclude each other").into());
+        }
         (Some(networks), false) => Some(limit_to(&api, networks)?),
         (None, _) => all_networks.then(Limit::default),
     };
@@ -135,7 +139,8 @@ pub(crate) async fn invite(
     }
     if to.is_some_and(|to| !api.agent.paths.call(to, lifetime.min(CALL_MAX))) {
         return Err(Error::unavailable("this host is calling too many new hosts")
-            .hint("try again when their invitations have expired"));
+            .hint("try again when their invitations have expired")
+            .into());
     }
     Ok(Json(Invitation {
         token: invited.token.to_string(),

@@ -16,6 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
+use crate::api::problem::Rejection;
 
 use crate::agent::{HostRequest, ask_hosts, hosts_of};
 use crate::api::input::Query;
@@ -45,7 +46,7 @@ pub(crate) struct MapQuery {
 pub(crate) async fn map(
     State(api): State<ApiState>,
     Query(query): Query<MapQuery>,
-) -> Result<Json<Vec<TrafficMap>>, Error> {
+) -> Result<Json<Vec<TrafficMap>>, Rejection> {
     let view = api.state.borrow().view.clone();
     let networks = match &query.network {
         Some(written) => BTreeSet::from([find_network(&api, written)?.0]),
@@ -151,7 +152,7 @@ pub struct RequestLog {
 pub(crate) async fn requests(
     State(api): State<ApiState>,
     Query(query): Query<RequestsQuery>,
-) -> Result<Json<RequestLog>, Error> {
+) -> Result<Json<RequestLog>, Rejection> {
     let view = api.state.borrow().view.clone();
     let network = observed_network(&api, &view, &query)?;
     let app = query.app.id(network);

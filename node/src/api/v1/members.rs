@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path, Query};
+use crate::api::problem::Rejection;
 use crate::config::Config;
 use crate::error::Error;
 use crate::host::allocation::MemberKey;
@@ -211,7 +212,7 @@ pub(crate) async fn attach(
     State(api): State<ApiState>,
     Path(MemberPath { network, id: container }): Path<MemberPath>,
     Body(request): Body<AttachOptions>,
-) -> Result<Json<AttachResponse>, Error> {
+) -> Result<Json<AttachResponse>, Rejection> {
     let started = Instant::now();
     let call = AttachRequest { network, container, options: request };
     let attached = api.agent.members.clone().attach_cancellable(call).await;
@@ -224,7 +225,7 @@ pub(crate) async fn detach(
     State(api): State<ApiState>,
     Path(MemberPath { network, id }): Path<MemberPath>,
     Query(query): Query<DetachQuery>,
-) -> Result<NoContent, Error> {
+) -> Result<NoContent, Rejection> {
     let network_id = network.id(&api.config.region);
     api.agent.members.cancel_attaches(network_id, &id).await;
     let entry = query.find(&api.state.borrow(), network_id, &id).cloned();
@@ -237,7 +238,7 @@ pub(crate) async fn detach(
         Ok(member) => api.agent.members.clone().detach_unknown(member).await?,
         Err(_) => false,
     };
-    if detached_unknown { Ok(NoContent) } else { Err(not_found(&network, &id)) }
+    if detached_unknown { Ok(NoContent) } else { Err(not_found(&network, &id).into()) }
 }
 
 fn not_found(network: &IdOrName<NetworkId>, id: &str) -> Error {
@@ -248,7 +249,7 @@ fn not_found(network: &IdOrName<NetworkId>, id: &str) -> Error {
 pub(crate) async fn inspect(
     State(api): State<ApiState>,
     Path(MemberPath { network, id }): Path<MemberPath>,
-) -> Result<Json<AttachResponse>, Error> {
+) -> Result<Json<AttachResponse>, Rejection> {
     let state = api.state.borrow().clone();
     let entry = find_local(&state, network.id(&api.config.region), &id);
     let entry = entry.ok_or_else(|| not_found(&network, &id))?;

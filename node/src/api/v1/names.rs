@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::lookup::{self, Lookup};
 use crate::api::ApiState;
 use crate::api::input::Query;
-use crate::error::Error;
+use crate::api::problem::Rejection;
 use crate::text::schema;
 
 /// A private name with its addresses.
@@ -38,7 +38,7 @@ pub(crate) struct NamesQuery {
 pub(crate) async fn list(
     State(api): State<ApiState>,
     Query(query): Query<NamesQuery>,
-) -> Result<Json<Vec<NameRow>>, Error> {
+) -> Result<Json<Vec<NameRow>>, Rejection> {
     let zones = api.state.borrow().zones.clone();
     let names = zones.iter().flat_map(|(network, zone)| {
         let app = query.app.as_ref().map(|app| format!("{}.", app.id(*network)));
@@ -68,7 +68,7 @@ pub(crate) struct LookupQuery {
 pub(crate) async fn look_up(
     State(api): State<ApiState>,
     Query(query): Query<LookupQuery>,
-) -> Result<Json<Lookup>, Error> {
+) -> Result<Json<Lookup>, Rejection> {
     let state = api.state.borrow().clone();
-    lookup::look_up(&api.config.dns, &state, &query.name, query.client.as_deref()).map(Json)
+    Ok(Json(lookup::look_up(&api.config.dns, &state, &query.name, query.client.as_deref())?))
 }

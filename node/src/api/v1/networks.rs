@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::status::NetworkClaims;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::host::allocation;
 use crate::host::allocation::networks::Networks;
@@ -215,15 +216,15 @@ fn rows(api: &ApiState) -> Vec<NetworkRow> {
 pub(crate) async fn inspect(
     State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
-) -> Result<Json<NetworkDetail>, Error> {
-    detail(&api, &network).map(Json)
+) -> Result<Json<NetworkDetail>, Rejection> {
+    Ok(Json(detail(&api, &network)?))
 }
 
 pub(crate) async fn create(
     State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(request): Body<NetworkRequest>,
-) -> Result<Json<NetworkDetail>, Error> {
+) -> Result<Json<NetworkDetail>, Rejection> {
     let subnet =
         request.subnet.as_deref().map(allocation::parse_subnet).transpose().map_err(Error::invalid)?;
     let change = NetworkChange {
@@ -243,7 +244,7 @@ pub(crate) async fn update(
     State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(update): Body<NetworkSettings>,
-) -> Result<Json<NetworkDetail>, Error> {
+) -> Result<Json<NetworkDetail>, Rejection> {
     let change = update.change()?;
     let is_for_runtimes = change.internal.is_some();
     // Tell a mistyped name from a network without members here.
@@ -259,7 +260,7 @@ pub(crate) async fn check(
     State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
     Body(request): Body<NetworkCheck>,
-) -> Result<NoContent, Error> {
+) -> Result<NoContent, Rejection> {
     if let Some(settings) = request.settings {
         let change = settings.change()?;
         detail(&api, &network)?;
@@ -296,7 +297,7 @@ fn domains(texts: &[String]) -> Result<BTreeSet<DomainName>, Error> {
 pub(crate) async fn remove(
     State(api): State<ApiState>,
     Path(NetworkPath { network }): Path<NetworkPath>,
-) -> Result<NoContent, Error> {
+) -> Result<NoContent, Rejection> {
     let id = network.id(&api.config.region);
     let has_ended = Networks::settings(&api.state.borrow().view, id).is_none();
     let is_removed = api.state.borrow().journal.host.removals.networks.get(&id).is_some();

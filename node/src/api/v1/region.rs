@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::confirmed::Confirmed;
 use crate::api::ApiState;
 use crate::api::input::Body;
+use crate::api::problem::Rejection;
 use crate::certificates::holders::{awaiting_renewal, host_certificates, is_removed, keys};
 use crate::certificates::statements::HostCertificates;
 use crate::error::Error;
@@ -203,7 +204,7 @@ pub struct SignedStatements(
 pub(crate) async fn add_statements(
     State(api): State<ApiState>,
     Body(SignedStatements(statements)): Body<SignedStatements>,
-) -> Result<Json<RegionDetail>, Error> {
+) -> Result<Json<RegionDetail>, Rejection> {
     // The statements are written to disk before they are sent to other hosts.
     let trust = api.identity.trust.clone();
     let merged = tokio::task::spawn_blocking(move || trust.merge(&statements).map(|_| trust.save())).await;
@@ -245,9 +246,11 @@ pub struct ConfirmedRevocation {
 pub(crate) async fn confirm_revocation(
     State(api): State<ApiState>,
     Body(RevokedKey { key }): Body<RevokedKey>,
-) -> Result<Json<ConfirmedRevocation>, Error> {
+) -> Result<Json<ConfirmedRevocation>, Rejection> {
     if !api.identity.trust.current().revoked().contains_key(&key) {
-        return Err(Error::conflict(format!("the key {key} is not revoked")).hint("add its revocation first"));
+        return Err(Error::conflict(format!("the key {key} is not revoked"))
+            .hint("add its revocation first")
+            .into());
     }
     let spread = api.agent.region.confirm_revocation(key).await;
     let confirmed = spread.is_confirmed();

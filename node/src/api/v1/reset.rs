@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::text::schema;
@@ -34,11 +35,11 @@ pub struct ResetResponse {
 pub(crate) async fn reset(
     State(api): State<ApiState>,
     Body(request): Body<ResetRequest>,
-) -> Result<Json<ResetResponse>, Error> {
+) -> Result<Json<ResetResponse>, Rejection> {
     let here = &api.config.host;
     if request.host != *here {
         let detail = format!("this is host {here}, not {}", request.host);
-        return Err(Error::conflict(detail).hint("pass this host's name to confirm the reset"));
+        return Err(Error::conflict(detail).hint("pass this host's name to confirm the reset").into());
     }
     let members: Vec<Entry> = api.state.borrow().journal.live().cloned().collect();
     let reset = ResetResponse { members: members.len() };

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::host::model::Entry;
 use crate::text::schema;
@@ -45,7 +46,7 @@ pub struct KeyRow {
 pub(crate) async fn rotate_keys(
     State(api): State<ApiState>,
     body: Option<Body<RotateKeysRequest>>,
-) -> Result<Json<Vec<KeyRow>>, Error> {
+) -> Result<Json<Vec<KeyRow>>, Rejection> {
     let asked = body.and_then(|Body(request)| request.member);
     let journal = api.state.borrow().journal.clone();
     let is_asked = |e: &&Entry| {
@@ -55,7 +56,8 @@ pub(crate) async fn rotate_keys(
     let entries: Vec<&Entry> = journal.live().filter(is_asked).collect();
     if let (Some(member), []) = (&asked, &entries[..]) {
         return Err(Error::not_found(format!("this host has no member or container {member}"))
-            .hint("`warren ps` lists this host's members"));
+            .hint("`warren ps` lists this host's members")
+            .into());
     }
     let members = entries.iter().map(|entry| entry.member.clone()).collect();
     // Rotate in a separate task, which continues if the caller disconnects.

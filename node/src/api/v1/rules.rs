@@ -14,6 +14,7 @@ use super::networks::NetworkPath;
 use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
+use crate::api::problem::Rejection;
 use crate::error::Error;
 use crate::host::allocation::networks::Networks;
 use crate::host::policy::{AllowRule, Policy, PolicyEdit, RuleMode};
@@ -103,7 +104,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<RuleList>> {
 pub(crate) async fn inspect(
     State(api): State<ApiState>,
     Path(path): Path<NetworkPath>,
-) -> Result<Json<RuleList>, Error> {
+) -> Result<Json<RuleList>, Rejection> {
     Ok(Json(RuleList::of(&policy(&api.state.borrow(), &path.network)?)))
 }
 
@@ -111,7 +112,7 @@ pub(crate) async fn change(
     State(api): State<ApiState>,
     Path(path): Path<NetworkPath>,
     Body(request): Body<RulesRequest>,
-) -> Result<Json<ChangedRules>, Error> {
+) -> Result<Json<ChangedRules>, Rejection> {
     let state = api.state.borrow().clone();
     let before = policy(&state, &path.network)?;
     let (key, network) = (api.agent.rules.signing_key()?, before.written());
@@ -133,7 +134,7 @@ pub(crate) async fn change(
 pub(crate) async fn suggest(
     State(api): State<ApiState>,
     Path(path): Path<NetworkPath>,
-) -> Result<Json<Suggestions>, Error> {
+) -> Result<Json<Suggestions>, Rejection> {
     let state = api.state.borrow().clone();
     let policy = policy(&state, &path.network)?;
     let (mut map, (denied, mut gaps)) =

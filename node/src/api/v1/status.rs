@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::stopping;
 use crate::api::ApiState;
 use crate::api::input::Query;
-use crate::error::Error;
+use crate::api::problem::Rejection;
 use crate::finding::{Finding, Severity};
 use crate::host::allocation::Ledger;
 use crate::host::allocation::ledger::AddressCounts;
@@ -198,8 +198,8 @@ pub(crate) fn claims(ledger: &Ledger) -> [(&'static str, &'static str, usize); 8
     ]
 }
 
-pub(crate) async fn status(State(api): State<ApiState>) -> Result<Json<Status>, Error> {
-    tokio::task::spawn_blocking(move || Json(status_of(&api))).await.map_err(|_| stopping())
+pub(crate) async fn status(State(api): State<ApiState>) -> Result<Json<Status>, Rejection> {
+    Ok(tokio::task::spawn_blocking(move || Json(status_of(&api))).await.map_err(|_| stopping())?)
 }
 
 /// Blocks.
@@ -258,7 +258,7 @@ pub(crate) struct EventsQuery {
 pub(crate) async fn events(
     State(api): State<ApiState>,
     Query(query): Query<EventsQuery>,
-) -> Result<Json<Vec<Event>>, Error> {
+) -> Result<Json<Vec<Event>>, Rejection> {
     let events = api.state.borrow().events.clone();
     Ok(Json(events.iter().filter(|event| event.number > query.after).cloned().collect()))
 }

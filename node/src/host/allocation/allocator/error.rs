@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use gossip::id::{HostId, IdOrName, MemberId, NetworkId, ProcessType};
 use ipnet::Ipv4Net;
 
+use crate::error::{Error, ErrorKind};
 use crate::host::allocation::ledger::AddressCounts;
 
 /// Why a member cannot have the resources that it needs.
@@ -102,5 +103,27 @@ impl fmt::Display for ResourceHolder {
             Some(member) => write!(f, "member {member} on host {}", self.host),
             None => write!(f, "a member that host {} is attaching", self.host),
         }
+    }
+}
+
+impl From<AllocationError> for Error {
+    fn from(error: AllocationError) -> Error {
+        let (kind, hint) = match &error {
+            AllocationError::OutsideSubnet(..) => {
+                (ErrorKind::Conflict, "choose an address inside the subnet, or omit --address")
+            }
+            AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address to get a free one"),
+            AllocationError::OrdinalHeld { .. } => {
+                (ErrorKind::Conflict, "omit --ordinal to get the next free one")
+            }
+            AllocationError::Full { .. } => (
+                ErrorKind::Conflict,
+                "detach members, or use another network; a full network reuses released addresses immediately",
+            ),
+            AllocationError::Unreachable { .. } | AllocationError::NotReady { .. } => {
+                (ErrorKind::Unavailable, "try again; `warren hosts` shows which hosts respond")
+            }
+        };
+        Error::new(kind, error.to_string()).hint(hint)
     }
 }
