@@ -2,7 +2,6 @@
 //! read-only.
 
 pub(crate) mod connections;
-mod features;
 mod input;
 mod metrics;
 mod openapi;
@@ -32,7 +31,6 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-pub use features::Features;
 pub(crate) use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
 pub use v1::confirmed::Confirmed;
@@ -54,6 +52,7 @@ pub use v1::status::{NetworkClaims, Status};
 pub use v1::traffic::{MemberTraffic, TrafficCounters};
 
 use crate::agent::AgentState;
+use crate::assembly::Features;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::store::{DirStore, gone};

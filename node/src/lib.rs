@@ -6,6 +6,7 @@
 
 pub mod agent;
 mod api;
+mod assembly;
 mod catalog;
 pub mod certificates;
 pub mod cli;

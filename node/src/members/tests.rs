@@ -9,7 +9,7 @@ use gossip::testing::MemoryNetwork;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::TICK;
-use crate::daemon::fixtures::{agent, agent_with, call, config, kernel};
+use crate::assembly::fixtures::{agent, agent_with, call, config, kernel};
 use crate::host::HostState;
 use crate::store::{MemoryStore, Store as _};
 

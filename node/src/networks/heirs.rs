@@ -197,7 +197,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::daemon::fixtures::{agent, kernel};
+    use crate::assembly::fixtures::{agent, kernel};
     use crate::host::projection::fixtures::{entry, pn};
     use crate::networks::NetworkChange;
     use crate::store::MemoryStore;

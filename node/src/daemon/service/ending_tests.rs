@@ -25,8 +25,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{PANIC_EXIT_CODE, exit_on_panic};
 use crate::api::connections::{Limit, serve};
+use crate::assembly::fixtures;
 use crate::config::Dns;
-use crate::daemon::fixtures;
 use crate::dns::{DnsService, DnsSockets};
 use crate::host::Event;
 use crate::host::model::{Item, ItemId};

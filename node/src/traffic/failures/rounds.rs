@@ -115,7 +115,7 @@ mod tests {
     use gossip::testing::MemoryNetwork;
 
     use super::*;
-    use crate::daemon::fixtures::{agent, call, kernel};
+    use crate::assembly::fixtures::{agent, call, kernel};
     use crate::store::MemoryStore;
 
     #[tokio::test(start_paused = true)]

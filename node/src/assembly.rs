@@ -1,5 +1,18 @@
 //! Starts an agent: restores the state of the previous run, and starts the event loop and the features.
 
+mod features;
+#[cfg(test)]
+mod finding_tests;
+#[cfg(test)]
+pub(crate) mod fixtures;
+mod host_facts;
+#[cfg(test)]
+mod joining_tests;
+#[cfg(test)]
+mod storage_tests;
+#[cfg(test)]
+mod tests;
+
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +27,9 @@ use netplumb::state::Vtep;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::host_facts::{read_facts, watch_host};
+pub use self::features::Features;
+use self::host_facts::{read_facts, watch_host};
 use crate::agent::{Registry, RunningLoop, core_findings};
-use crate::api::Features;
 use crate::catalog;
 use crate::certificates::clocks;
 use crate::certificates::{Certificates, Issuer};
