@@ -17,6 +17,7 @@ mod diagnosis;
 pub mod dns;
 pub mod error;
 pub mod finding;
+mod forwards;
 pub mod host;
 pub mod members;
 mod metrics;

@@ -19,12 +19,11 @@ mod departures;
 mod drain;
 mod endpoints;
 mod findings;
-pub(crate) mod forwards;
 mod keys;
 pub(crate) mod listeners;
 mod reallocate;
 mod recover;
-mod replicas;
+pub(crate) mod replicas;
 mod reservations;
 mod stopping;
 #[cfg(test)]

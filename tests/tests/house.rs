@@ -110,7 +110,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/cli/run.rs",
                 "node/src/daemon/engine.rs",
                 "node/src/daemon/service.rs",
-                "node/src/members/forwards/launch.rs",
+                "node/src/forwards/launch.rs",
                 "node/src/setup/firewall.rs",
                 "node/src/setup/ssh.rs",
                 "node/src/setup/systemd.rs",
@@ -140,7 +140,7 @@ fn only_the_writers_of_readiness_use_its_flags() {
         "node/src/host/projection/readiness.rs",
         "node/src/host/model/journal.rs",
         "node/src/members/drain.rs",
-        "node/src/members/forwards.rs",
+        "node/src/forwards.rs",
         "node/src/members/reservations.rs",
         "node/src/runtimes/watch/member.rs",
     ];

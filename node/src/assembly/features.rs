@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::agent::{Findings, Handle};
 use crate::catalog::Catalog;
 use crate::certificates::Issuer;
-use crate::members::forwards::Forwards;
+use crate::forwards::Forwards;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;

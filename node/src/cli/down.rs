@@ -241,7 +241,7 @@ fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown,
     let config = config_or_defaults()?;
     let mut networks = disconnect_and_stop(args, &config, progress)?;
     block_on(networks.finish(&config))?;
-    if let Err(error) = block_on(crate::members::forwards::status::end_all(&config.run_dir))? {
+    if let Err(error) = block_on(crate::forwards::status::end_all(&config.run_dir))? {
         networks.leftovers.push(format!("cannot end the forwards: {error}"));
     }
 

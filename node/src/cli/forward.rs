@@ -5,21 +5,13 @@
 //! | the arguments, and what is refused | `syntax`, `checks` |
 //! | `-d`, `ls`, `rm` and `restart` | `commands` |
 //! | the process from its start to its end | `process`, `ssh_session` |
-//! | its traffic | `listener`, `lookup`, `dialer`, `tcp` with `stream`, `udp` with `datagrams` |
+//! | its traffic | the feature `forwards` |
 
 mod checks;
 pub(super) mod commands;
-mod datagrams;
-mod dialer;
-mod faults;
-mod listener;
-mod lookup;
 mod process;
 mod ssh_session;
-mod stream;
 pub(super) mod syntax;
-mod tcp;
-mod udp;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -12,10 +12,10 @@ use crate::host::model::Entry;
 use crate::host::projection::{Readiness, StableName};
 
 /// A live member of a host that is up.
-pub(super) struct Replica<'v> {
-    pub(super) host: &'v HostId,
-    pub(super) member: &'v MemberId,
-    pub(super) record: &'v MemberRecord,
+pub(crate) struct Replica<'v> {
+    pub(crate) host: &'v HostId,
+    pub(crate) member: &'v MemberId,
+    pub(crate) record: &'v MemberRecord,
     pub(super) readiness: Readiness,
 }
 
@@ -55,7 +55,7 @@ impl Replica<'_> {
     }
 
     /// Its container's name if it has published one, or else its name in DNS, and its host.
-    pub(super) fn display_name(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         if let Some(alias) = self.record.discovery.aliases.first() {
             return format!("{alias} on {}", self.host);
         }
@@ -85,7 +85,7 @@ fn replaces(new: &Listener, old: &Listener) -> bool {
     new.protocol == old.protocol && (new.port == old.port || are_both_high)
 }
 
-pub(super) fn of_network(view: &View, network: NetworkId) -> Vec<Replica<'_>> {
+pub(crate) fn of_network(view: &View, network: NetworkId) -> Vec<Replica<'_>> {
     let mut replicas = Vec::new();
     for (id, host) in view.hosts_up() {
         for ((its_network, member), record) in &host.records.members {

@@ -15,9 +15,9 @@ use crate::config::{Config, DEFAULT_STATE_DIR, Tls};
 use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
 use crate::error::Error;
+use crate::forwards::status::{end_all, remove_sockets};
 use crate::host::model::ItemId;
 use crate::host::projection;
-use crate::members::forwards::status::{end_all, remove_sockets};
 use crate::store::{self, DirStore, Store as _, gone, sync_name};
 
 /// How much of the journal a reset removes.

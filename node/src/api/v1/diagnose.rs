@@ -28,8 +28,8 @@ use crate::diagnosis::explain::{
     check_path, listen_step, outdated_host, rules_step, target_steps,
 };
 use crate::error::Error;
+use crate::forwards::probe::ProbeTargets;
 use crate::host::policy::{AppSelector, RulePorts};
-use crate::members::forwards::probe::ProbeTargets;
 use crate::members::listeners;
 use crate::networks::subnets::hidden_routes;
 use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};

@@ -10,8 +10,8 @@ use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
 use crate::error::Error;
+use crate::forwards::{ForwardRow, StartedForward};
 use crate::host::model::Forward;
-use crate::members::forwards::{ForwardRow, StartedForward};
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct ForwardPath {

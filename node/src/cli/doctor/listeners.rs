@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use super::checks::{self, CheckResult};
 use crate::config::Config;
+use crate::forwards::ForwardRow;
 use crate::host::model::{ForwardCommand, PortAddress};
-use crate::members::forwards::ForwardRow;
 use crate::setup::firewall::{Access, Firewall, HostPort};
 
 /// One result for each listener that is blocked.

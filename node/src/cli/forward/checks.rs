@@ -12,10 +12,10 @@ use crate::api::{MemberRow, NetworkDetail, NetworkRow};
 use crate::catalog::exposed::check_labels;
 use crate::client::Client;
 use crate::error::Error;
+use crate::forwards::guards::{check_outside_address, check_outside_socket};
 use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 use crate::host::policy::RuleMode;
 use crate::host::projection::ula;
-use crate::members::forwards::guards::{check_outside_address, check_outside_socket};
 use crate::text::some_names;
 
 pub(super) const PORTS_MAX: usize = 64;

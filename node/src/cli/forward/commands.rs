@@ -16,8 +16,8 @@ use crate::cli::output::{self, Output, note};
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::error::Error;
+use crate::forwards::{ForwardRow, StartedForward};
 use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
-use crate::members::forwards::{ForwardRow, StartedForward};
 use crate::text::some_names;
 
 #[derive(Debug, clap::Subcommand)]

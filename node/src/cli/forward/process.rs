@@ -18,18 +18,20 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::dialer::Dialer;
-use super::faults::RecentFaults;
+use super::checks;
 use super::ssh_session::SshSession;
-use super::{checks, listener, tcp, udp};
+use crate::cli::output::note;
 use crate::cli::run::unshare;
 use crate::client::{Client, block_on, member_path};
 use crate::daemon::group::group_id;
 use crate::error::{Error, ErrorKind};
+use crate::forwards::StartedForward;
+use crate::forwards::relay::dialer::Dialer;
+use crate::forwards::relay::faults::RecentFaults;
+use crate::forwards::relay::{listener, tcp, udp};
+use crate::forwards::status::{ForwardStatus, StatusFile, remove_sockets};
 use crate::host::model::{Forward, ForwardCommand, PortAddress};
 use crate::members::attach::{AttachOptions, Balance, Netns};
-use crate::members::forwards::StartedForward;
-use crate::members::forwards::status::{ForwardStatus, StatusFile, remove_sockets};
 
 /// How often the process writes a changed status, and checks whether it has to end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -193,7 +195,7 @@ impl ForwardProcess {
                 signal(SignalKind::terminate()).map_err(|error| failed("handle signals", error))?;
             let mut interrupt =
                 signal(SignalKind::interrupt()).map_err(|error| failed("handle signals", error))?;
-            let faults = Arc::new(RecentFaults::new(&self.id));
+            let faults = Arc::new(RecentFaults::new(&self.id, note));
             let mut ports = self.serve_ports(&faults).await?;
 
             self.write_status(&faults);

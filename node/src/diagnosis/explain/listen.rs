@@ -7,9 +7,9 @@ use netplumb::tables::IpProtocol;
 
 use super::steps::{failed, not_reported, ok, unknown};
 use super::{PathEnd, Step, StepKind};
+use crate::forwards::probe::TargetState;
 use crate::host::policy::RulePorts;
 use crate::host::projection::address6;
-use crate::members::forwards::probe::TargetState;
 use crate::members::listeners::written;
 
 /// `ports` are those that the client connects to, if that is known.

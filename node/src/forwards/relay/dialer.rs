@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::faults::RecentFaults;
 use super::lookup::{LOOKUP_TIMEOUT, OutsideName, query_private};
 use super::stream::register;
+use crate::forwards::guards::{check_outside_address, check_outside_socket};
 use crate::host::model::{ForwardedPort, PortAddress};
 use crate::host::projection::PATIENCE;
-use crate::members::forwards::guards::{check_outside_address, check_outside_socket};
 
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a container may take to accept a connection before the next is tried.
@@ -30,8 +30,8 @@ const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The pause while the queue of a Unix socket is full.
 const QUEUE_RETRY: Duration = Duration::from_millis(10);
 
-pub(super) struct Dialer {
-    pub(super) port: ForwardedPort,
+pub(crate) struct Dialer {
+    pub(crate) port: ForwardedPort,
     pub(super) faults: Arc<RecentFaults>,
     /// The name of the member.
     id: String,
@@ -46,7 +46,7 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    pub(super) fn new(
+    pub(crate) fn new(
         id: &str,
         port: &ForwardedPort,
         name_server: Option<SocketAddr>,
@@ -82,7 +82,7 @@ impl Dialer {
         self.check_within(LOOKUP_TIMEOUT + 3 * OUTSIDE_TIMEOUT).await
     }
 
-    pub(super) async fn check_within(&self, limit: Duration) -> Result<(), String> {
+    pub(crate) async fn check_within(&self, limit: Duration) -> Result<(), String> {
         if self.port.udp || !self.is_outside() {
             return self.check_name().await;
         }

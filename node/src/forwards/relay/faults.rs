@@ -7,15 +7,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::cli::output::note;
-
 /// How long a fault is reported if nothing shows that it has passed.
 const MEMORY: Duration = Duration::from_secs(60);
 
-#[derive(Default)]
-pub(super) struct RecentFaults {
+pub(crate) struct RecentFaults {
     /// The name of the forward's member.
     id: String,
+    print: fn(&str),
     logged: Mutex<BTreeMap<String, Instant>>,
     targets: Mutex<BTreeMap<String, RecentFault>>,
     refusal: Mutex<Option<RecentFault>>,
@@ -37,8 +35,14 @@ impl RecentFault {
 }
 
 impl RecentFaults {
-    pub(super) fn new(id: &str) -> RecentFaults {
-        RecentFaults { id: id.to_owned(), ..RecentFaults::default() }
+    pub(crate) fn new(id: &str, print: fn(&str)) -> RecentFaults {
+        RecentFaults {
+            id: id.to_owned(),
+            print,
+            logged: Mutex::default(),
+            targets: Mutex::default(),
+            refusal: Mutex::default(),
+        }
     }
 
     /// Writes each text once a minute at most. A stored forward shares the agent's log.
@@ -46,7 +50,7 @@ impl RecentFaults {
         let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < MEMORY);
         if let Entry::Vacant(entry) = logged.entry(text) {
-            note(&format!("{}: {}", self.id, entry.key()));
+            (self.print)(&format!("{}: {}", self.id, entry.key()));
             entry.insert(Instant::now());
         }
     }
@@ -64,7 +68,7 @@ impl RecentFaults {
         *self.refusal.lock() = Some(RecentFault::new(limit));
     }
 
-    pub(super) fn down_targets(&self) -> BTreeMap<String, String> {
+    pub(crate) fn down_targets(&self) -> BTreeMap<String, String> {
         self.targets
             .lock()
             .iter()
@@ -72,7 +76,7 @@ impl RecentFaults {
             .collect()
     }
 
-    pub(super) fn refused(&self) -> Option<String> {
+    pub(crate) fn refused(&self) -> Option<String> {
         self.refusal.lock().as_ref()?.text_if_recent()
     }
 }

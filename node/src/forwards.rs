@@ -1,9 +1,11 @@
-//! Keeps the stored forwards running, and follows the processes of all forwards. Those are in `cli/forward`.
+//! `warren forward` and `warren expose`. Each forward is a process, which runs the `relay`. The agent keeps the stored ones
+//! running, and follows all of them.
 
 pub(crate) mod guards;
 mod launch;
 mod namesakes;
 pub(crate) mod probe;
+pub(crate) mod relay;
 mod report;
 pub(crate) mod status;
 
