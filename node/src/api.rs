@@ -1,7 +1,7 @@
 //! The agent's API: HTTP and JSON on a Unix socket. Metrics, health and the status page are also served on TCP,
 //! read-only.
 
-pub(crate) mod connections;
+mod connections;
 mod input;
 mod metrics;
 mod openapi;
@@ -54,9 +54,10 @@ pub use v1::traffic::{MemberTraffic, TrafficCounters};
 use crate::agent::AgentState;
 use crate::assembly::Features;
 use crate::config::Config;
+use crate::connections::{Limit, serve};
 use crate::metrics::Metrics;
 use crate::store::{DirStore, gone};
-use connections::{Limit, limit_puts};
+use connections::limit_puts;
 use problem::{method_not_allowed, path_not_found};
 use public::{own_names, require_own_name};
 
@@ -121,10 +122,8 @@ impl Api {
         let kept = socket.as_fd().try_clone_to_owned()?;
         let (on_socket, on_tcp) = (private(api.clone()), public(api));
         let tasks = vec![
-            tokio::spawn(connections::serve(socket, on_socket, Limit::Wait(SOCKET_CONNECTIONS_MAX))),
-            tokio::spawn(async {
-                connections::serve(tcp.await, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX)).await
-            }),
+            tokio::spawn(serve(socket, on_socket, Limit::Wait(SOCKET_CONNECTIONS_MAX))),
+            tokio::spawn(async { serve(tcp.await, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX)).await }),
         ];
         Ok(Api { tasks, socket: kept })
     }

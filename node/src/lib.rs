@@ -12,6 +12,7 @@ pub mod certificates;
 pub mod cli;
 mod client;
 pub mod config;
+mod connections;
 pub mod daemon;
 mod diagnosis;
 pub mod dns;

@@ -1,63 +1,15 @@
-//! Serves HTTP on a listener, with a limited number of connections.
+//! Keeps connections free for quick requests.
 
-use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use axum::serve::Listener;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
-use tokio::task::AbortHandle;
 
 use super::problem::Rejection;
 use crate::error::Error;
-
-/// How long the head of a request may take to arrive, and how long a connection may be idle.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How many connections a listener serves at a time, and what happens to the next one.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Limit {
-    /// A new connection replaces the oldest. For listeners that anybody can connect to: responses are quick, so the
-    /// oldest connection is most likely idle.
-    CloseOldest(usize),
-    /// A new connection waits until another one ends.
-    Wait(usize),
-}
-
-/// Serves `routes` on a listener. Never returns.
-pub(crate) async fn serve(mut listener: impl Listener, routes: Router, limit: Limit) -> Infallible {
-    let (Limit::CloseOldest(max) | Limit::Wait(max)) = limit;
-    let free = Arc::new(Semaphore::new(max));
-    let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
-    loop {
-        let (stream, _) = listener.accept().await;
-        oldest_first.retain(|connection| !connection.is_finished());
-        if matches!(limit, Limit::CloseOldest(_)) && free.available_permits() == 0 {
-            oldest_first.pop_front().inspect(AbortHandle::abort);
-        }
-        let permit = Arc::clone(&free).acquire_owned().await.expect("the semaphore is never closed");
-        let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
-        let routes = TowerToHyperService::new(routes.clone());
-        let connection = server.serve_connection(TokioIo::new(stream), routes);
-        let connection = tokio::spawn(async move {
-            let _permit = permit;
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "API connection failed");
-            }
-        });
-        oldest_first.push_back(connection.abort_handle());
-    }
-}
 
 /// Middleware that rejects PUT requests when no permit is free. An attach can take seconds; without this limit, many of
 /// them at once would take every connection, and no other request would get through.
@@ -75,9 +27,12 @@ pub(super) async fn limit_puts(State(free): State<Arc<Semaphore>>, request: Requ
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connections::{HEAD_TIMEOUT, Limit, serve};
+    use axum::Router;
     use axum::middleware::from_fn_with_state;
     use axum::routing::get;
     use std::net::SocketAddr;
+    use std::time::Duration;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 

@@ -3,35 +3,30 @@
 mod events;
 mod routes;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::serve::Listener;
-use futures::FutureExt as _;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use axum::Router;
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::response::Response;
 use netplumb::engine::EngineClient;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 
 use self::routes::CatalogSession;
 use super::readers::members_of;
 use super::shared::Catalog;
+use crate::connections::{HttpCaller, Limit, serve_callers};
 use crate::finding::Finding;
 use crate::store::gone;
 
 /// How many connections one container may have. All callers outside of private networks count as one.
 const CONNECTIONS_MAX: usize = 64;
-/// How long the head of a request may take to arrive, and how long a connection may be idle.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
 /// The name under which the engine holds the socket, so that calls wait while the agent restarts.
 const STORED_NAME: &str = "catalog";
@@ -87,38 +82,29 @@ fn open(path: &Path, engine: &EngineClient) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn accept(mut listener: UnixListener, catalog: Arc<Catalog>, engine: Arc<EngineClient>) {
-    let mut connections = JoinSet::new();
-    let mut by_caller = BTreeMap::<Option<u64>, VecDeque<AbortHandle>>::new();
+async fn accept(listener: UnixListener, catalog: Arc<Catalog>, engine: Arc<EngineClient>) {
     // An engine that holds nothing ends with its agent, so it gets the socket only once that has a caller.
-    let mut engine = Some(engine);
-    loop {
-        let (stream, _) = Listener::accept(&mut listener).await;
-        if let Some(engine) = engine.take() {
-            store(&listener, engine);
+    let mut copy = listener.as_fd().try_clone_to_owned().ok();
+    serve_callers(listener, Limit::CloseOldest(CONNECTIONS_MAX), move |stream| {
+        if let Some(copy) = copy.take() {
+            store(copy, engine.clone());
         }
-
-        // The kernel creates our end of a connection in the caller's namespace. Unlike a process id, that cannot be reused.
-        let Ok(cookie) = netplumb::netns::cookie_of(stream.as_fd()) else { continue };
-        let is_member = members_of(&catalog.handle.state.borrow().journal, cookie).next().is_some();
-
-        while connections.try_join_next().is_some() {}
-        by_caller.retain(|_, open| {
-            open.retain(|connection| !connection.is_finished());
-            !open.is_empty()
-        });
-        let open = by_caller.entry(is_member.then_some(cookie)).or_default();
-        if open.len() >= CONNECTIONS_MAX
-            && let Some(oldest) = open.pop_front()
-        {
-            oldest.abort();
-        }
-        open.push_back(connections.spawn(converse(stream, CatalogSession::new(catalog.clone(), cookie))));
-    }
+        identify(stream, &catalog)
+    })
+    .await;
 }
 
-fn store(listener: &UnixListener, engine: Arc<EngineClient>) {
-    let Ok(copy) = listener.as_fd().try_clone_to_owned() else { return };
+fn identify(stream: &UnixStream, catalog: &Arc<Catalog>) -> Option<HttpCaller> {
+    // The kernel creates our end of a connection in the caller's namespace. Unlike a process id, that cannot be reused.
+    let cookie = netplumb::netns::cookie_of(stream.as_fd()).ok()?;
+    let is_member = members_of(&catalog.handle.state.borrow().journal, cookie).next().is_some();
+
+    let session = Arc::new(CatalogSession::new(catalog.clone(), cookie));
+    let routes = Router::new().fallback(respond).with_state(session);
+    Some(HttpCaller { key: is_member.then_some(cookie), routes, buffer_bytes_max: Some(BUFFER_BYTES_MAX) })
+}
+
+fn store(copy: OwnedFd, engine: Arc<EngineClient>) {
     spawn_blocking(move || {
         if let Err(error) = engine.store_fds(STORED_NAME, vec![copy]) {
             tracing::warn!("calls to the catalog will fail while the agent restarts: {error}");
@@ -126,11 +112,6 @@ fn store(listener: &UnixListener, engine: Arc<EngineClient>) {
     });
 }
 
-async fn converse(stream: UnixStream, session: CatalogSession) {
-    let service = service_fn(|request| session.respond(request.into_parts().0).map(Ok::<_, Infallible>));
-    let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-    if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "a connection to the catalog has ended");
-    }
+async fn respond(State(session): State<Arc<CatalogSession>>, request: Parts) -> Response {
+    session.respond(request).await
 }

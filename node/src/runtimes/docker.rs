@@ -32,8 +32,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::api::connections::{Limit, serve};
 use crate::api::{self, ApiState};
+use crate::connections::{Limit, serve};
 use crate::error::Error;
 use driver::CreatedEndpoint;
 use engine::Engine;

@@ -24,9 +24,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{PANIC_EXIT_CODE, exit_on_panic};
-use crate::api::connections::{Limit, serve};
 use crate::assembly::fixtures;
 use crate::config::Dns;
+use crate::connections::{Limit, serve};
 use crate::dns::{DnsService, DnsSockets};
 use crate::host::Event;
 use crate::host::model::{Item, ItemId};
