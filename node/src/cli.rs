@@ -32,6 +32,7 @@ mod rules;
 mod run;
 mod show;
 mod top;
+mod units;
 mod up;
 
 use std::ffi::OsString;
@@ -159,6 +160,9 @@ enum RootCommand {
         #[arg(long)]
         dir: Option<PathBuf>,
     },
+    /// Write the systemd units into a directory. `make install` runs it
+    #[command(hide = true)]
+    WriteUnits(units::WriteUnitsArgs),
     /// Print the version
     Version,
     #[command(flatten)]
@@ -265,6 +269,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         }
         RootCommand::Deprecated(command) => deprecated::run(&client, command, &out),
         RootCommand::Man { dir } => man(dir.as_deref()),
+        RootCommand::WriteUnits(args) => units::run(&args),
         RootCommand::Version => {
             out.line(crate::setup::delivery::VERSION);
             Ok(ExitCode::SUCCESS)

@@ -21,7 +21,7 @@ pub(crate) mod runtimes;
 pub(crate) mod ssh;
 pub(crate) mod systemd;
 pub(crate) mod turn;
-mod units;
+pub(crate) mod units;
 pub(crate) mod via;
 
 #[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]

@@ -8,7 +8,7 @@ use blake2::{Blake2b512, Digest as _};
 pub struct UnitFile {
     pub name: &'static str,
     /// With the paths of a package.
-    packaged_text: &'static str,
+    pub packaged_text: &'static str,
 }
 
 /// The fallback's script lies beside the units, because /usr may be read-only.
