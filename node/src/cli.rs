@@ -300,6 +300,7 @@ mod tests {
     fn the_help_lists_every_command_once_and_own_options_first() {
         let mut root = help::grouped(Cli::command());
         let text = root.render_help().to_string();
+        assert!(text.trim_end().ends_with("http://web"), "the example stays on the screen: {text}");
         for command in root.get_subcommands().filter(|command| command.get_name() != "help") {
             let lines = text.lines().filter(|line| line.starts_with(&format!("  {}  ", command.get_name())));
             assert_eq!(lines.count(), usize::from(!command.is_hide_set()), "{}", command.get_name());

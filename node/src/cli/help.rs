@@ -23,7 +23,7 @@ const EXAMPLE: &str = "  host-a# warren up
 /// Makes the help of the root command list its commands in groups.
 pub fn grouped(root: Command) -> Command {
     let heading = *root.get_styles().get_header();
-    let mut lists = format!("{heading}Example:{heading:#}\n{EXAMPLE}\n");
+    let mut lists = String::new();
     for (title, names) in GROUPS {
         let _ = writeln!(lists, "\n{heading}{title}:{heading:#}");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
@@ -33,6 +33,6 @@ pub fn grouped(root: Command) -> Command {
     }
     let options = format!("{heading}Options:{heading:#}\n{{options}}");
     root.help_template(format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{lists}\n{options}{{after-help}}"
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n{lists}\n{options}{{after-help}}\n\n{heading}Example:{heading:#}\n{EXAMPLE}"
     ))
 }
