@@ -10,6 +10,7 @@
 mod content;
 pub mod flows;
 mod messages;
+mod protocol;
 pub mod redirect;
 mod rule;
 mod socket;

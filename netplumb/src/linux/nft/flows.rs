@@ -18,12 +18,13 @@ use netlink_sys::Socket;
 use super::content::{FoundTable, NamedChain, TableContent};
 use super::rule::{
     DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6,
-    Rule, SOURCE_PORT, SOURCE4, SOURCE6, TCP, TRANSPORT_HEADER, UDP, and, base_chain, compare, expression,
-    load, load_into, meta, padded_name, verdict,
+    Rule, SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, and, base_chain, compare, expression, load,
+    load_into, meta, padded_name, verdict,
 };
 use super::socket::{NFGENMSG_BYTES, NftSocket};
 use super::{FLOWS, MEMBER, NftError, TABLE, nft_error, open};
 use crate::linux::dump::{attributes, dump, nested};
+use crate::linux::nft::protocol::{ACK, FLAGS, RST, SEQUENCE, SYN, TCP, UDP};
 
 /// An address family. Each family has its own sets; otherwise `nft` could not reload its own listing of the rules.
 pub(super) struct IpFamily {
@@ -67,13 +68,6 @@ const COLLECTION_INTERVAL_MS: u32 = 60_000;
 const DUMP_BYTES_MAX: usize = 256 * 1024;
 /// Datagrams sent to this port or a higher one are treated as replies.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
-
-/// Offsets in the TCP header, and its flags.
-const SEQUENCE: u32 = 4;
-const FLAGS: u32 = 13;
-const SYN: u8 = 0x02;
-const RST: u8 = 0x04;
-const ACK: u8 = 0x10;
 
 /// Counters by the peer's address and the member's port.
 pub type FlowCounts = BTreeMap<SocketAddr, u64>;
@@ -144,7 +138,7 @@ fn tcp_rules(ifname: &str) -> Vec<Rule> {
     let flags = |mask: u8, value: u8| {
         vec![load(TRANSPORT_HEADER, FLAGS, 1), and(vec![mask]), compare(Operator::Equal, vec![value])]
     };
-    let tcp = || vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![TCP.0])];
+    let tcp = || vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![TCP])];
     let accepted = [tcp(), flags(SYN | ACK, SYN | ACK)].concat();
     // Only the reset that answers a SYN has the sequence number 0 (RFC 9293, 3.10.7.1).
     let mut refused = [tcp(), flags(RST | ACK, RST | ACK)].concat();
@@ -152,7 +146,7 @@ fn tcp_rules(ifname: &str) -> Vec<Rule> {
     let mut rules = vec![
         // This rule need not check the protocol, because the next one accepts all other protocols anyway.
         [flags(SYN | RST, 0), vec![verdict(NF_ACCEPT)]].concat(),
-        accept_unless(MetaKey::L4Proto, vec![TCP.0]),
+        accept_unless(MetaKey::L4Proto, vec![TCP]),
         accept_unless(MetaKey::Oifname, padded_name(ifname)),
     ];
     for (set, condition) in [(ACCEPTED, &accepted), (REFUSED, &refused), (REFUSED_PORTS, &refused)] {
@@ -167,7 +161,7 @@ fn udp_rules(ifname: &str) -> Vec<Rule> {
         compare(Operator::LessThan, EPHEMERAL_PORT_MIN.to_be_bytes().to_vec()),
     ];
     let others =
-        [accept_unless(MetaKey::L4Proto, vec![UDP.0]), accept_unless(MetaKey::Iifname, padded_name(ifname))];
+        [accept_unless(MetaKey::L4Proto, vec![UDP]), accept_unless(MetaKey::Iifname, padded_name(ifname))];
     [others, DATAGRAMS.count(&to_server, [SOURCE4, SOURCE6], DESTINATION_PORT)].concat()
 }
 

@@ -14,6 +14,7 @@ use netlink_packet_netfilter::nftables::{
     Immediate, InetHookNumber, Lookup, Meta, MetaKey, Operator, Payload, Register, Verdict, VerdictAttribute,
 };
 
+use crate::linux::nft::protocol::{TCP, UDP, checksum_offset};
 use crate::model::state::GuardRules;
 
 /// The expressions of one rule, in order.
@@ -41,10 +42,6 @@ pub(super) const SOURCE_PORT: u32 = 0;
 pub(super) const DESTINATION_PORT: u32 = 2;
 
 pub(super) const ICMP: u8 = 1;
-
-/// A protocol's number, and the offset of its checksum.
-pub(super) const UDP: (u8, u32) = (17, 6);
-pub(super) const TCP: (u8, u32) = (6, 16);
 
 /// How queries for port 53 reach the listener's real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,13 +173,14 @@ fn drop_unless_local(offset: u32, address: IpAddr, length: u8) -> Rule {
 
 /// `<address at offset> address, <protocol> <port at offset> from: set to, notrack`.
 fn rewrite(
-    (protocol, checksum): (u8, u32),
+    protocol: u8,
     address_offset: u32,
     address: Ipv4Addr,
     port_offset: u32,
     from: u16,
     to: u16,
 ) -> Rule {
+    let checksum = checksum_offset(protocol);
     let mut rule = packets(address_offset, address, protocol);
     rule.extend([
         load(TRANSPORT_HEADER, port_offset, 2),

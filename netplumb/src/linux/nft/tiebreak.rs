@@ -29,8 +29,9 @@ use super::rule::{
     DESTINATION4, NETWORK_HEADER, Rule, SOURCE4, TRANSPORT_HEADER, base_chain, compare, load, load_into,
 };
 use super::socket::{BatchEnd, NFGENMSG_BYTES, NftSocket};
-use super::tables::expressions::{IPV4_ADDR, UDP, is_in, set};
+use super::tables::expressions::{IPV4_ADDR, is_in, set};
 use crate::linux::dump::{encode, messages, nested, payload, receive};
+use crate::linux::nft::protocol::UDP;
 
 const TABLE: &str = "warren-tiebreak";
 const CHAIN: &str = "initiations";

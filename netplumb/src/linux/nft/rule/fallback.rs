@@ -13,9 +13,10 @@ use netlink_packet_netfilter::nftables::{
 
 use super::{
     DESTINATION_PORT, DESTINATION4, DNS_PORT, ICMP, NETWORK_HEADER, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6,
-    PortMapping, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, UDP, compare, expression, immediate, load,
+    PortMapping, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, compare, expression, immediate, load,
     load_into, meta, packets, store, verdict,
 };
+use crate::linux::nft::protocol::UDP;
 
 /// The set of queries that the listener has just received, by source port and DNS id.
 const QUERIES: &str = "queries";
@@ -95,7 +96,7 @@ pub(super) fn around(mapped: Vec<Rule>, listener: SocketAddrV4, mapping: PortMap
     let (address, port) = (*listener.ip(), listener.port().to_be_bytes());
     let is_rewritten = mapping == PortMapping::Rewrite;
     let remember = [
-        packets(DESTINATION4, address, UDP.0),
+        packets(DESTINATION4, address, UDP),
         field_is(DESTINATION_PORT, if is_rewritten { port } else { DNS_PORT.to_be_bytes() }),
         key(IPV4_HEADER),
         vec![lookup(DROPPED, NFT_LOOKUP_F_INV)],
@@ -127,7 +128,7 @@ pub(super) fn around(mapped: Vec<Rule>, listener: SocketAddrV4, mapping: PortMap
 fn drop_copies(family: u8, header: u32) -> [Rule; 2] {
     let copy = [
         vec![meta(MetaKey::Nfproto), compare(Operator::Equal, vec![family])],
-        vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP.0])],
+        vec![meta(MetaKey::L4Proto), compare(Operator::Equal, vec![UDP])],
         field_is(DESTINATION_PORT, DNS_PORT.to_be_bytes()),
         key(header),
         vec![lookup(QUERIES, 0)],

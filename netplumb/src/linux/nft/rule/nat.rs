@@ -13,9 +13,10 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::{
-    DESTINATION_PORT, DESTINATION4, DNS_PORT, NF_ACCEPT, NFPROTO_IPV4, Rule, TCP, TRANSPORT_HEADER, UDP,
-    chain_of_type, compare, expression, immediate, immediate_into, load, packets, verdict,
+    DESTINATION_PORT, DESTINATION4, DNS_PORT, NF_ACCEPT, NFPROTO_IPV4, Rule, TRANSPORT_HEADER, chain_of_type,
+    compare, expression, immediate, immediate_into, load, packets, verdict,
 };
+use crate::linux::nft::protocol::{TCP, UDP};
 
 /// After conntrack (-200), and before Docker's NAT for its resolver (-100).
 const PRIORITY: u32 = -150_i32 as u32;
@@ -60,7 +61,7 @@ pub(crate) fn rules(listener: SocketAddrV4) -> Vec<Rule> {
         ]);
         rule
     };
-    [UDP.0, TCP.0].map(translate).into()
+    [UDP, TCP].map(translate).into()
 }
 
 /// Rules that select queries for NAT: `ip daddr <address> dport 53 ct original zone set <ZONE> accept`. They must run
@@ -77,7 +78,7 @@ pub(super) fn selection(listener: SocketAddrV4) -> Vec<Rule> {
         ]);
         rule
     };
-    [UDP.0, TCP.0].map(select).into()
+    [UDP, TCP].map(select).into()
 }
 
 /// Loads or sets the zone of a flow's original direction, depending on the role of the `register`.

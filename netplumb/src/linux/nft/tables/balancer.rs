@@ -18,11 +18,12 @@ use netlink_packet_netfilter::nftables::{
 use self::answers::{AVOIDED, YOUNG};
 pub(super) use self::timeouts::has_timeouts;
 use super::expressions::{
-    ConntrackKey, Expression, INVALID, IPV4_ADDR, MARK, TCP, UDP, conntrack, family, in_stable_range, is_in,
-    map, meta_is, protocol, refusals, set, state, verdict_map, verdict_value, was_stable,
+    ConntrackKey, Expression, INVALID, IPV4_ADDR, MARK, conntrack, family, in_stable_range, is_in, map,
+    meta_is, protocol, refusals, set, state, verdict_map, verdict_value, was_stable,
 };
 use super::{Element, FoundTable, Layout, NamedChain, NftSocket, Place};
 use crate::linux::nft::BALANCER;
+use crate::linux::nft::protocol::{TCP, UDP};
 use crate::linux::nft::rule::fallback::update_set;
 use crate::linux::nft::rule::nat::{number, other};
 use crate::linux::nft::rule::{

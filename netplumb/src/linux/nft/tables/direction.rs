@@ -9,11 +9,10 @@ use netlink_packet_netfilter::nftables::{
     InetHookNumber, MetaKey, NfTablesMessage, Operator, Register, SetAttribute, SetFlags,
 };
 
-use super::expressions::{
-    ACK, INET_SERVICE, SYN, TCP, UDP, flags, is_in, is_request, meta_is, protocol, set,
-};
+use super::expressions::{INET_SERVICE, flags, is_in, is_request, meta_is, protocol, set};
 use crate::linux::nft::content::NamedChain;
 use crate::linux::nft::messages::{Element, element_messages};
+use crate::linux::nft::protocol::{ACK, SYN, TCP, UDP};
 use crate::linux::nft::rule::fallback::{remove_from_set, update_set};
 use crate::linux::nft::rule::{
     DESTINATION_PORT, Rule, SOURCE_PORT, TRANSPORT_HEADER, chain_of_type, compare, load, load_into,

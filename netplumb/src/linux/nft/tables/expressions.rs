@@ -8,6 +8,7 @@ use netlink_packet_netfilter::nftables::{
     SetAttribute, SetFlags, SetMessage, Verdict, VerdictAttribute,
 };
 
+use crate::linux::nft::protocol::TCP;
 use crate::linux::nft::rule::nat::{number, other};
 use crate::linux::nft::rule::{NFPROTO_IPV4, Rule, TRANSPORT_HEADER, and, compare, expression, load, meta};
 use crate::model::tables::STABLE_RANGE;
@@ -20,12 +21,6 @@ pub(super) const IPV6_ADDR: u32 = 8;
 pub(super) const INET_SERVICE: u32 = 13;
 pub(super) const MARK: u32 = 19;
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
-
-pub(super) const TCP: u8 = 6;
-pub(crate) const UDP: u8 = 17;
-pub(super) const SYN: u8 = 0x02;
-pub(super) const RST: u8 = 0x04;
-pub(super) const ACK: u8 = 0x10;
 
 /// States of conntrack.
 pub(super) const INVALID: u32 = 1;

@@ -14,13 +14,14 @@ use netlink_packet_netfilter::nftables::{
 };
 
 use super::expressions::{
-    ACK, ESTABLISHED, IPV4_ADDR, IPV6_ADDR, RELATED, RST, SYN, TCP, UDP, family, flags, is_request, map,
-    protocol, refusals, state, verdict_map, verdict_value,
+    ESTABLISHED, IPV4_ADDR, IPV6_ADDR, RELATED, family, flags, is_request, map, protocol, refusals, state,
+    verdict_map, verdict_value,
 };
 use super::{Element, FoundTable, Layout, NamedChain, Place, direction};
 use crate::linux::nft::FILTER;
 use crate::linux::nft::flows::{FAMILIES, FlowSet, accept_unless};
 use crate::linux::nft::messages::element_messages;
+use crate::linux::nft::protocol::{ACK, RST, SYN, TCP, UDP};
 use crate::linux::nft::rule::{
     DESTINATION_PORT, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
     SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, chain_of_type, compare, load, padded_name, verdict,

@@ -4,15 +4,15 @@ use netlink_packet_netfilter::nftables::{
     MetaKey, NfTablesMessage, Operator, Register, SetAttribute, SetFlags,
 };
 
+use crate::linux::nft::protocol::{ACK, RST, SEQUENCE, SYN, TCP, checksum_offset};
 use crate::linux::nft::rule::fallback::update_set;
 use crate::linux::nft::rule::{
-    self, ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, compare,
+    ICMP, NETWORK_HEADER, NF_ACCEPT, NF_DROP, Rule, SOURCE_PORT, SOURCE4, TRANSPORT_HEADER, compare,
     immediate, load, load_into, padded_name, store, verdict,
 };
 use crate::linux::nft::tables::Place;
 use crate::linux::nft::tables::expressions::{
-    ACK, ConntrackKey, INET_SERVICE, IPV4_ADDR, MARK, RST, SYN, TCP, conntrack, flags, is_in, meta_is,
-    protocol, set, was_stable,
+    ConntrackKey, INET_SERVICE, IPV4_ADDR, MARK, conntrack, flags, is_in, meta_is, protocol, set, was_stable,
 };
 
 /// Stable address and young destination.
@@ -32,7 +32,6 @@ const RETRIED_MS: u64 = 70_000;
 const COLLECTION_INTERVAL_MS: u32 = 10_000;
 
 /// Offsets in the TCP header.
-const SEQUENCE: u32 = 4;
 const ACKNOWLEDGEMENT: u32 = 8;
 const HOST_UNREACHABLE: [u8; 2] = [3, 1];
 
@@ -77,7 +76,9 @@ pub(super) fn rules(place: Place<'_>) -> Vec<Rule> {
     let is_final = [is_old, server(is_in(SERVING, false)), is_second, vec![verdict(NF_ACCEPT)]].concat();
     // Linux ignores a reset with a wrong acknowledgement number, and repeats its first SYN at once.
     let ignore = match place.may_rewrite {
-        true => vec![immediate(1_u32.to_be_bytes().to_vec()), store(ACKNOWLEDGEMENT, 4, rule::TCP.1)],
+        true => {
+            vec![immediate(1_u32.to_be_bytes().to_vec()), store(ACKNOWLEDGEMENT, 4, checksum_offset(TCP))]
+        }
         false => vec![verdict(NF_DROP)],
     };
     // If the set is full, the rule ends early, so no connection waits forever.

@@ -8,10 +8,11 @@ use netlink_packet_netfilter::nftables::NfTablesMessage;
 
 use crate::linux::netns::write_sysctl;
 use crate::linux::nft::messages::create_table;
+use crate::linux::nft::protocol::TCP;
 use crate::linux::nft::rule::NFPROTO_IPV4;
 use crate::linux::nft::rule::nat::{number, other};
 use crate::linux::nft::socket::{BatchEnd, NftSocket};
-use crate::linux::nft::tables::expressions::{Expression, TCP};
+use crate::linux::nft::tables::expressions::Expression;
 
 /// The name of the policy. The kernel cannot change one that exists, so other values need another name.
 const POLICY: &str = "timeouts";
