@@ -33,6 +33,7 @@ pub mod load;
 pub mod machine;
 pub mod map;
 pub mod netns;
+mod nspawn;
 pub mod podman;
 pub mod process;
 pub mod pulse;

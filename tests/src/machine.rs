@@ -1,7 +1,5 @@
 //! A test machine: a systemd-nspawn container on an overlay of the local root filesystem.
 
-pub(crate) mod cgroup;
-
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -9,14 +7,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::Value;
 
-use self::cgroup::Cgroup;
 use crate::cli::{Attached, Outcome};
 use crate::host::cable;
 use crate::lab::Lab;
 use crate::netns::Netns;
+use crate::nspawn::{self, Nspawn};
 use crate::process::{self, Place};
 use crate::wait::{eventually, seconds, want};
 
@@ -48,8 +45,7 @@ pub enum Init {
 /// A test machine. Its only link is `lo` until it is [connected](Machine::connect). Stops on drop.
 pub struct Machine {
     dir: PathBuf,
-    unshare: Child,
-    cgroup: Cgroup,
+    nspawn: Nspawn,
     init: Init,
     /// The arguments of systemd-nspawn that differ between machines.
     arguments: Vec<String>,
@@ -84,10 +80,9 @@ impl Machine {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = PathBuf::from(format!("/run/warren-{name}-{}-{number}", std::process::id()));
-        let [upper, work, root] = ["upper", "work", "root"].map(|name| dir.join(name));
-        for made in [&upper.join("etc"), &work, &root] {
-            fs::create_dir_all(made).unwrap_or_else(|e| panic!("{}: {e}; run as root", made.display()));
-        }
+        let upper = dir.join("upper");
+        fs::create_dir_all(upper.join("etc"))
+            .unwrap_or_else(|e| panic!("{}: {e}; run as root", upper.display()));
         // Give the machine its own identity. systemd reads the host name from this file.
         fs::write(upper.join("etc/hostname"), format!("{name}\n")).expect("the overlay is writable");
         fs::write(upper.join("etc/machine-id"), "").expect("the overlay is writable");
@@ -103,19 +98,14 @@ impl Machine {
             upper.display()
         );
         prepare(&upper);
-        let options =
-            format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
-        let options = std::ffi::CString::new(options).expect("paths contain no NUL");
-        mount("overlay", &root, "overlay", MountFlags::empty(), options.as_c_str())
-            .unwrap_or_else(|e| panic!("cannot mount an overlay at {}: {e}", root.display()));
+        nspawn::mount_root(lower, &dir);
         let mut arguments = vec![format!("--machine={name}"), "--tmpfs=/var/lib/docker".to_owned()];
         if init == Init::Node {
-            fs::create_dir(dir.join("docker")).expect("the directory is writable");
             arguments[1] = format!("--bind={}/docker:/var/lib/docker", dir.display());
         }
         arguments.extend(binds.iter().map(|(from, to)| format!("--bind-ro={}:{to}", from.display())));
-        let (unshare, cgroup) = power_on(&dir, init, &arguments);
-        let machine = Machine { dir, unshare, cgroup, init, arguments };
+        let nspawn = power_on(&dir, init, &arguments);
+        let machine = Machine { dir, nspawn, init, arguments };
         machine.wait_until_started();
         machine
     }
@@ -123,11 +113,8 @@ impl Machine {
     /// Kills all processes at once, and boots again. The machine is not connected afterwards.
     #[track_caller]
     pub fn cut_power(&mut self) {
-        _ = self.unshare.kill();
-        _ = self.unshare.wait();
-        // Waits for the processes.
-        drop(std::mem::take(&mut self.cgroup));
-        (self.unshare, self.cgroup) = power_on(&self.dir, self.init, &self.arguments);
+        self.nspawn.kill();
+        self.nspawn = power_on(&self.dir, self.init, &self.arguments);
         self.wait_until_started();
     }
 
@@ -183,18 +170,12 @@ impl Machine {
 
     /// The machine's network namespace.
     pub fn netns(&self) -> Netns {
-        Netns::at(format!("/proc/{}/ns/net", self.leader()))
+        Netns::at(format!("/proc/{}/ns/net", self.nspawn.init_pid()))
     }
 
     /// A path on the machine, as this process reaches it.
     pub fn file(&self, path: &str) -> PathBuf {
-        format!("/proc/{}/root{path}", self.leader()).into()
-    }
-
-    /// The pid of the machine's init process, in our PID namespace.
-    fn leader(&self) -> String {
-        // The first child of systemd-nspawn only creates the namespaces, then exits.
-        child_of(&child_of(&self.unshare.id().to_string()))
+        format!("/proc/{}/root{path}", self.nspawn.init_pid()).into()
     }
 
     /// The test machine's directory on the local filesystem.
@@ -210,7 +191,7 @@ impl Machine {
     /// Builds a shell command that runs on the machine.
     pub fn command(&self, line: &str) -> Command {
         let mut command = process::command("nsenter", Place::Here);
-        command.args(["-t", &self.leader(), "-a", "--", "sh", "-c", line]);
+        command.args(["-t", &self.nspawn.init_pid(), "-a", "--", "sh", "-c", line]);
         command
     }
 
@@ -228,29 +209,13 @@ impl Machine {
     }
 }
 
-fn power_on(dir: &Path, init: Init, arguments: &[String]) -> (Child, Cgroup) {
-    let cgroup = Cgroup::create(&dir.file_name().unwrap_or_default().to_string_lossy(), init == Init::Node);
-    // Killing systemd-nspawn would leave the machine running. Run both in a PID namespace, which is destroyed when
-    // `unshare` is killed.
-    let mut command = process::command("sh", Place::Here);
-    command
-        .args(["-c", &cgroup.script(), "sh", "unshare"])
-        .args(["--pid", "--fork", "--kill-child", "--mount-proc", "systemd-nspawn"])
-        .args(["--quiet", "--register=no", "--keep-unit", "--private-network", "--console=pipe"])
-        .args(["--link-journal=no", "--bind=/dev/net/tun"])
-        // Required by Docker.
-        .args(["--capability=all", "--system-call-filter=add_key keyctl bpf"])
-        .arg("--directory")
-        .arg(dir.join("root"))
-        .args(arguments)
-        .args(match init {
+fn power_on(dir: &Path, init: Init, arguments: &[String]) -> Nspawn {
+    Nspawn::start(dir, init == Init::Node, |command| {
+        command.args(["--private-network", "--capability=all"]).args(arguments).args(match init {
             Init::Systemd | Init::Node => ["--boot", "--", "systemd.unit=basic.target"],
             Init::Nothing => ["--as-pid2", "sleep", "infinity"],
-        })
-        .stdin(Stdio::null())
-        .stdout(fs::File::create(dir.join("boot.log")).expect("a log file"))
-        .stderr(fs::File::create(dir.join("nspawn.log")).expect("a log file"));
-    (process::spawn(command).unwrap_or_else(|e| panic!("unshare: {e}")), cgroup)
+        });
+    })
 }
 
 impl Drop for Machine {
@@ -258,10 +223,8 @@ impl Drop for Machine {
         if std::thread::panicking() {
             eprintln!("{}", self.run("journalctl --no-pager -n 60 -u 'warren*'").stdout);
         }
-        let _ = self.unshare.kill();
-        let _ = self.unshare.wait();
-        let _ = unmount(self.dir.join("root"), UnmountFlags::DETACH);
-        let _ = fs::remove_dir_all(&self.dir);
+        self.nspawn.kill();
+        nspawn::remove_root(&self.dir);
     }
 }
 
@@ -309,11 +272,6 @@ impl Drop for Foreground {
         let _ = child.kill();
         let _ = child.wait();
     }
-}
-
-pub(crate) fn child_of(process: &str) -> String {
-    let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
-    children.unwrap_or_default().trim().to_owned()
 }
 
 /// Writes the configuration and certificates of a single-host region under `etc`.

@@ -4,22 +4,18 @@
 //! a test installs it. Root, `admin` (sudo without a password) and `dev` (only in the group `docker`) have a key that all
 //! servers accept. The servers share this machine's kernel, so a power cut loses no cached write.
 
-use std::ffi::CString;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
-
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use crate::cli::Outcome;
 use crate::internet::HomeSite;
 use crate::lab::Lab;
-use crate::machine::cgroup::Cgroup;
-use crate::machine::child_of;
 use crate::netns::Netns;
+use crate::nspawn::{self, Nspawn};
 use crate::process::{self, Place};
 use crate::wait::{clock, eventually, patience, seconds, want};
 
@@ -62,9 +58,8 @@ pub struct Server {
 
 /// What exists only while a server runs.
 struct Power {
-    unshare: Child,
+    nspawn: Nspawn,
     netns: Netns,
-    _cgroup: Cgroup,
 }
 
 impl Server {
@@ -74,7 +69,7 @@ impl Server {
         crate::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter"]);
         let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
-        mount_disk(&dir);
+        nspawn::mount_root(Path::new(shared_root()), &dir);
 
         let mut server =
             Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
@@ -201,9 +196,8 @@ impl Server {
         let card = format!("lan0 address 02:00:00:00:00:{number:02x} netns {}", netns.path().display());
         self.switch.run(&format!("ip link add p{number} master br0 type veth peer name {card}"));
 
-        let cgroup = Cgroup::create(&self.dir.file_name().unwrap_or_default().to_string_lossy(), false);
-        let unshare = process::spawn(self.nspawn(&cgroup, &netns)).expect("sh runs");
-        self.power = Some(Power { unshare, netns, _cgroup: cgroup });
+        let nspawn = Nspawn::start(&self.dir, false, |command| self.add_options(command, &netns));
+        self.power = Some(Power { nspawn, netns });
         self.set_plugged(self.is_plugged);
 
         eventually(seconds(60), "systemd runs", || {
@@ -212,37 +206,20 @@ impl Server {
         });
     }
 
-    /// The PID namespace around systemd-nspawn ends all of the server's processes when `unshare` is killed.
-    fn nspawn(&self, cgroup: &Cgroup, netns: &Netns) -> Command {
-        let mut command = process::command("sh", Place::Here);
+    fn add_options(&self, command: &mut Command, netns: &Netns) {
         command
             .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
             // /sys, and all of /proc/sys but the server's own net/, stay read-only.
             .env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network")
             .args([
-                "-c",
-                &cgroup.script(),
-                "sh",
-                "unshare",
-                "--pid",
-                "--fork",
-                "--kill-child",
-                "--mount-proc",
-            ])
-            .args(["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe", "--boot"])
-            .args(["--link-journal=no", "--resolv-conf=off", "--timezone=off", "--bind=/dev/net/tun"])
-            .args([
+                "--boot",
+                "--resolv-conf=off",
+                "--timezone=off",
                 "--capability=CAP_NET_ADMIN,CAP_BPF,CAP_IPC_LOCK",
-                "--system-call-filter=add_key keyctl bpf",
             ])
             .arg(format!("--machine=server-{}-{}", std::process::id(), self.number))
             .arg(format!("--network-namespace-path={}", netns.path().display()))
-            .arg(format!("--bind={}/docker:/var/lib/docker", self.dir.display()))
-            .arg(format!("--directory={}/root", self.dir.display()))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(fs::File::create(self.dir.join("nspawn.log")).expect("a log file"));
-        command
+            .arg(format!("--bind={}/docker:/var/lib/docker", self.dir.display()));
     }
 
     /// Runs `systemctl poweroff`. Returns the time until the server is off.
@@ -251,9 +228,7 @@ impl Server {
         let started = clock();
         self.run("systemctl poweroff");
         let power = self.power.as_mut().expect("the server is running");
-        eventually(seconds(120), "the server is off", || {
-            want(matches!(power.unshare.try_wait(), Ok(Some(_))), "it is running")
-        });
+        eventually(seconds(120), "the server is off", || want(power.nspawn.has_ended(), "it is running"));
 
         let took = started.elapsed();
         self.cut_power();
@@ -264,8 +239,7 @@ impl Server {
     pub fn cut_power(&mut self) {
         let Some(mut power) = self.power.take() else { return };
         self.switch.try_run(&format!("ip link del p{}", self.number));
-        _ = power.unshare.kill();
-        _ = power.unshare.wait();
+        power.nspawn.kill();
         power.netns.unmount();
         _ = fs::remove_file(power.netns.path());
     }
@@ -279,7 +253,7 @@ impl Server {
     #[track_caller]
     fn init_pid(&self) -> String {
         let power = self.power.as_ref().expect("the server is running");
-        child_of(&child_of(&power.unshare.id().to_string()))
+        power.nspawn.init_pid()
     }
 
     /// Runs a shell command as root. One that hangs ends with code 124.
@@ -341,22 +315,8 @@ impl Drop for Server {
             );
         }
         self.cut_power();
-        _ = unmount(self.dir.join("root"), UnmountFlags::DETACH);
-        _ = fs::remove_dir_all(&self.dir);
+        nspawn::remove_root(&self.dir);
     }
-}
-
-/// Mounts an overlay of the shared root at `dir`/root.
-#[track_caller]
-fn mount_disk(dir: &Path) {
-    for name in ["upper", "work", "root", "docker"] {
-        fs::create_dir_all(dir.join(name)).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
-    }
-
-    let options = format!("lowerdir={},upperdir={1}/upper,workdir={1}/work", shared_root(), dir.display());
-    let options = CString::new(options).expect("paths contain no NUL");
-    mount("overlay", dir.join("root"), "overlay", MountFlags::empty(), options.as_c_str())
-        .unwrap_or_else(|error| panic!("cannot mount an overlay in {}: {error}", dir.display()));
 }
 
 /// The root file system that all servers start from. Its first use builds it.
