@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use hickory_proto::rr::RecordType;
 
 use crate::cli::{Attached, Outcome};
-use crate::dns::{self, Reply};
+use crate::clients::dns::{self, Reply};
+use crate::clients::traffic::{self, Echo};
 use crate::netns::Netns;
 use crate::process::{self, Place};
 use crate::site::{Site, warren};
-use crate::traffic::{self, Echo};
 use crate::wait::{patience, seconds};
 
 /// A container on a host.

@@ -15,8 +15,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cli::{Attached, Outcome};
+use crate::clients::http::{self, Response};
 use crate::container::Container;
-use crate::http::{self, Response};
 use crate::ids::{AP, PN};
 use crate::netns::Netns;
 use crate::process;

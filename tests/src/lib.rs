@@ -4,52 +4,42 @@
 //! parse JSON output. It creates nothing in the machine's own network namespace, and cleans up when the [`Lab`] is
 //! dropped. Setup failures panic with a hint; results under test, such as echoes and exit codes, are returned.
 //!
+//! Every test starts with a [`Lab`]. Put the cheapest kind of host into it that shows what you need:
+//!
+//! | to test | use | which is |
+//! | --- | --- | --- |
+//! | agents, packets, names and most commands | [`Host`] and [`Container`] | a network namespace |
+//! | Docker, Podman or Traefik | [`programs`] on a [`Host`] | the real program in that namespace |
+//! | NAT, slow lines and firewalls between hosts | [`underlay::internet`] | routers around such hosts |
+//! | months, and wrong clocks | [`faults::calendar`] | such hosts with shifted clocks |
+//! | `warren up`, `warren down` and the units | [`machines::machine`] | systemd on an overlay of this machine's root |
+//! | boots, SSH, sudo, ufw and Docker's own units | [`machines::rack`] | systemd on a whole Debian 13 |
+//! | a distribution's kernel and AppArmor | [`machines::stock`] | Debian 13 in QEMU, which takes minutes |
+//!
+//! For many hosts, or for random faults in virtual time, use the crate `simulation` instead.
+//!
 //! Needs root, or `unshare -Urnmpf --mount-proc` with a private tmpfs on `/run`; and `ip`, `bridge` (Debian:
 //! iproute2), `nft` (nftables), `dig` (bind9-dnsutils), `ping` (iputils-ping).
 
-pub mod breakage;
-pub mod bulk;
-pub mod calendar;
-pub mod catalog;
-pub mod chaos;
+pub mod checks;
 pub mod cli;
+pub mod clients;
 pub mod container;
-pub mod cost;
-pub mod dns;
-pub mod docker;
-pub mod findings;
-pub mod first_calls;
-pub mod flow;
-pub mod footprint;
-pub mod forge;
-pub mod guide;
+pub mod faults;
 pub mod host;
-pub mod http;
 pub mod ids;
-pub mod internet;
 pub mod lab;
-pub mod line;
-pub mod load;
-pub mod machine;
-pub mod map;
+pub mod machines;
 pub mod netns;
-mod nspawn;
-pub mod podman;
 pub mod process;
-pub mod pulse;
-pub mod rack;
+pub mod programs;
 pub mod rights;
-pub mod sabotage;
 pub mod seeds;
-pub mod servers;
 pub mod site;
-pub mod sniffer;
-pub mod ssh;
 pub mod stage;
-pub mod stock;
-pub mod topology;
-pub mod traffic;
+pub mod underlay;
 pub mod wait;
+pub mod workloads;
 
 pub use cli::{Attached, Outcome};
 pub use container::Container;

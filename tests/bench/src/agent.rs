@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use tests::cost::{cpu_s, resident_mb};
+use tests::checks::cost::{cpu_s, resident_mb};
 use tests::wait::{clock, eventually, pause, seconds, want};
 use tests::{Container, Host, Lab};
 

@@ -10,8 +10,8 @@ use std::sync::Barrier;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tests::clients::traffic::ask_tcp;
 use tests::ids::{AP, PN, PN2};
-use tests::traffic::ask_tcp;
 use tests::wait::{eventually, pause, seconds, timed};
 use tests::{Attached, Container, Host, Lab, lab};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tests::breakage::{Breakage, SPARE};
-use tests::rack::Server;
+use tests::machines::breakage::{Breakage, SPARE};
+use tests::machines::rack::Server;
 use tests::wait::timed;
 use tests::{Lab, process};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use std::{env, io};
 
 use tests::Lab;
-use tests::catalog::{RoutedApp, Traefik};
-use tests::load::LoadReport;
-use tests::servers::ServerKind;
+use tests::programs::catalog::{RoutedApp, Traefik};
+use tests::programs::servers::ServerKind;
 use tests::wait::{pause, seconds, timed};
+use tests::workloads::load::LoadReport;
 
 use crate::report::{Row, Samples};
 

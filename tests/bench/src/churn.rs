@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde_json::json;
-use tests::calendar::Calendar;
-use tests::cost::resident_mb;
+use tests::checks::cost::resident_mb;
+use tests::faults::calendar::Calendar;
 use tests::wait::paced;
 use tests::{Container, Host, Lab, eventually, lab, seconds, want};
 

@@ -8,11 +8,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 use std::{env, fs, io};
 
-use tests::docker::Docker;
-use tests::load::{Load, LoadReport};
 use tests::process::{self, Background};
-use tests::servers::{PORT, ServerFiles, ServerKind, wait_until_listening};
+use tests::programs::docker::Docker;
+use tests::programs::servers::{PORT, ServerFiles, ServerKind, wait_until_listening};
 use tests::wait::{eventually, pause, seconds, want};
+use tests::workloads::load::{Load, LoadReport};
 use tests::{Container, Host, Lab, lab};
 
 use crate::report::{Row, Samples, ms};

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::{fs, thread};
 
-use tests::cost::resident_mb;
+use tests::checks::cost::resident_mb;
 use tests::process::{self, Background, postgres_program};
-use tests::servers::wait_until_listening;
+use tests::programs::servers::wait_until_listening;
 use tests::wait::{pause, timed};
 use tests::{Host, Lab, Netns, lab, seconds};
 

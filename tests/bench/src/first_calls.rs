@@ -3,9 +3,9 @@
 use std::io;
 
 use tests::Lab;
-use tests::first_calls::FirstCaller;
-use tests::line::{Line, LineShape};
+use tests::underlay::line::{Line, LineShape};
 use tests::wait::seconds;
+use tests::workloads::first_calls::FirstCaller;
 
 use crate::report::{Row, Samples};
 

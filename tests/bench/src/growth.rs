@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use tests::Lab;
-use tests::docker::{Docker, IMAGE};
 use tests::process::Background;
+use tests::programs::docker::{Docker, IMAGE};
 use tests::wait::timed;
 
 use self::scene::{ChangeCost, GrowthScene};

@@ -13,10 +13,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use hickory_proto::rr::RecordType;
-use tests::docker::{Docker, IMAGE};
+use tests::clients::dns;
 use tests::ids::{AP, PN, name};
+use tests::programs::docker::{Docker, IMAGE};
 use tests::wait::{clock, pause};
-use tests::{Host, Lab, Netns, dns, lab};
+use tests::{Host, Lab, Netns, lab};
 
 use crate::report::{Row, Samples, ms};
 

@@ -6,7 +6,7 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use tests::cost::peak_mb;
+use tests::checks::cost::peak_mb;
 use tests::wait::{clock, pause};
 
 use crate::report::{Row, Target};

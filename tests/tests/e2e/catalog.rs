@@ -5,8 +5,8 @@ mod differential;
 mod life;
 mod promises;
 
-use tests::catalog::CatalogClient;
-use tests::docker::{Docker, IMAGE};
+use tests::programs::catalog::CatalogClient;
+use tests::programs::docker::{Docker, IMAGE};
 
 use crate::runtimes::shop::{Shop, words};
 

@@ -10,8 +10,8 @@ mod slowness;
 
 use std::path::PathBuf;
 
-use tests::breakage::{Breakage, SPARE};
-use tests::rack::{Firewall, Server};
+use tests::machines::breakage::{Breakage, SPARE};
+use tests::machines::rack::{Firewall, Server};
 use tests::{Lab, eventually, patience, process, seconds, want};
 
 /// A server that has the binary, and nothing else of warren.

@@ -4,10 +4,10 @@ use std::fs;
 use std::io;
 use std::net::SocketAddr;
 
-use tests::dns::{Poll, Reply};
+use tests::clients::dns::{Poll, Reply};
 use tests::ids::{AP, PN};
-use tests::pulse::Pulse;
 use tests::wait::{eventually, pause, seconds, want};
+use tests::workloads::pulse::Pulse;
 use tests::{Host, Lab, lab};
 
 use crate::report::Row;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::thread;
 
 use serde_json::{Value, json};
-use tests::catalog::CatalogClient;
-use tests::cost::resident_mb;
+use tests::checks::cost::resident_mb;
 use tests::process::Background;
+use tests::programs::catalog::CatalogClient;
 use tests::wait::{pause, timed};
 use tests::{Container, Host, Lab, eventually, lab, seconds, want};
 

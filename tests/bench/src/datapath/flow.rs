@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::net::sockopt;
 use serde_json::Value;
 use tests::Netns;
-use tests::cost;
+use tests::checks::cost;
 use tests::process;
 use tests::wait::{clock, pause};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use netplumb::engine::{EngineClient, Framing, Interface, PeerConfig, open_tun, open_udp};
 use netplumb::state::{AllowedIps, InterfaceConfig, PrivateKey, PublicKey};
-use tests::cost::{cpu_s, resident_mb};
+use tests::checks::cost::{cpu_s, resident_mb};
 use tests::process;
 use tests::wait::{eventually, pause, seconds, want};
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tests::ids::PN;
-use tests::internet::{Internet, wait_for_path};
-use tests::line::{Line, LineQueue, LineShape};
-use tests::topology::Nat;
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::line::{Line, LineQueue, LineShape};
+use tests::underlay::topology::Nat;
 use tests::wait::pause;
 use tests::{Host, Lab, Netns, lab, seconds};
 

@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tests::pulse::Pulse;
 use tests::wait::{eventually, pause, seconds, want};
+use tests::workloads::pulse::Pulse;
 use tests::{Attached, Container, Host};
 
 use crate::report::{Row, Samples};

@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use tests::ids::PN;
-use tests::internet::{HomeSite, Internet, wait_for_path};
 use tests::process::need;
-use tests::pulse::Pulse;
-use tests::topology::{Nat, deny_by_default};
+use tests::underlay::internet::{HomeSite, Internet, wait_for_path};
+use tests::underlay::topology::{Nat, deny_by_default};
 use tests::wait::{clock, pause};
+use tests::workloads::pulse::Pulse;
 use tests::{Attached, Container, Host, Lab, Netns, eventually, lab, seconds, want};
 
 use super::{

@@ -18,7 +18,7 @@ use resolver::{
     ZoneMember,
 };
 use tests::Netns;
-use tests::dns::{SERVER, lookup};
+use tests::clients::dns::{SERVER, lookup};
 use tests::process::{self, Place};
 use tests::wait::timed;
 use tokio::sync::watch;

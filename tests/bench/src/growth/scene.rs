@@ -4,8 +4,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde_json::{Value, json};
+use tests::checks::cost;
 use tests::wait::{eventually, pause, seconds, timed, want};
-use tests::{Container, Host, Lab, cost, lab};
+use tests::{Container, Host, Lab, lab};
 
 use crate::agent::stub_hosts::{self, Size, StubHosts};
 use crate::report::Samples;

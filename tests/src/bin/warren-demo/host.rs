@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use tests::process::{self, Background, Place};
-use tests::topology::Switch;
+use tests::underlay::topology::Switch;
 use tests::{Netns, Outcome, eventually, seconds, want};
 
 use crate::hello;

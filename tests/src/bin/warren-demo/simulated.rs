@@ -23,9 +23,10 @@ use node::host::model::Entry;
 use node::members::attach::{AttachOptions, AttachRequest, Netns};
 use node::store::DirStore;
 use resolver::Sockets;
+use tests::clients::dns;
 use tests::ids::{AP, PN, PN2, name};
+use tests::lab;
 use tests::wait::{eventually, seconds, timed, want};
-use tests::{dns, lab};
 use tokio::runtime::Runtime;
 
 use crate::reporter::Reporter;

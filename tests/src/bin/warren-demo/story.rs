@@ -7,12 +7,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tests::clients::dns;
+use tests::clients::traffic::{Echo, ask_tcp, ask_udp};
 use tests::host::HTTP;
-use tests::sniffer::{Kind, Sniffer};
-use tests::topology::{Nat, Switch, router};
-use tests::traffic::{Echo, ask_tcp, ask_udp};
+use tests::underlay::sniffer::{Kind, Sniffer};
+use tests::underlay::topology::{Nat, Switch, router};
 use tests::wait::{eventually, patience, seconds, timed, want};
-use tests::{Lab, Netns, dns, lab};
+use tests::{Lab, Netns, lab};
 
 use crate::host::{DemoHost, Job};
 use crate::reporter::Reporter;

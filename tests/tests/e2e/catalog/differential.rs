@@ -1,7 +1,7 @@
 //! Docker's own client asks the catalog and a real dockerd the same questions about the same containers.
 
 use serde_json::{Value, json};
-use tests::catalog::socket;
+use tests::programs::catalog::socket;
 use tests::{Lab, Outcome, eventually, seconds, want};
 
 use super::{reader, serve};

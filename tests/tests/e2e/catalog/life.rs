@@ -5,9 +5,9 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
-use tests::catalog::{CatalogClient, socket};
-use tests::findings::{wait_for_finding, wait_for_no_finding};
-use tests::load::Backend;
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
+use tests::programs::catalog::{CatalogClient, socket};
+use tests::workloads::load::Backend;
 use tests::{Lab, eventually, seconds, want};
 
 use super::{reader, serve};
@@ -109,7 +109,11 @@ fn the_list_stays_whole_while_agents_restart() {
     shop.other.stop_agent();
     let waiting = catalog.send("GET /_ping");
     shop.other.start_agent();
-    assert_eq!(tests::http::read_response(waiting).unwrap().body, "OK", "a call waits for the next agent");
+    assert_eq!(
+        tests::clients::http::read_response(waiting).unwrap().body,
+        "OK",
+        "a call waits for the next agent"
+    );
     assert_eq!(catalog.names(), ["blog"]);
 
     // The other agent cannot ask Docker.

@@ -3,10 +3,10 @@
 use std::io::Read as _;
 
 use serde_json::json;
-use tests::catalog::CatalogClient;
-use tests::docker::{Docker, IMAGE};
-use tests::findings::{wait_for_finding, wait_for_no_finding};
-use tests::podman::Podman;
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
+use tests::programs::catalog::CatalogClient;
+use tests::programs::docker::{Docker, IMAGE};
+use tests::programs::podman::Podman;
 use tests::{Lab, lab, seconds};
 
 use super::{reader, serve};

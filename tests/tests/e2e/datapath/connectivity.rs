@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use tests::bulk;
 use tests::ids::{AP, AP2, PN, PN2, name};
+use tests::workloads::bulk;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::{fs, thread};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use tests::checks::findings::findings;
 use tests::cli::Attached;
-use tests::findings::findings;
 use tests::ids::{AP, PN};
 use tests::wait::{eventually, seconds, want};
 use tests::{Container, Host, Lab};

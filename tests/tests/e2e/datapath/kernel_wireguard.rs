@@ -3,12 +3,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use tests::first_calls::FirstCaller;
+use tests::clients::traffic::Echo;
 use tests::ids::{AP, PN, name};
-use tests::line::{Line, LineShape};
-use tests::pulse::{self, Pulse, PulseStats};
-use tests::traffic::Echo;
+use tests::underlay::line::{Line, LineShape};
 use tests::wait::{patience, timed};
+use tests::workloads::first_calls::FirstCaller;
+use tests::workloads::pulse::{self, Pulse, PulseStats};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::flow::Flow;
+use tests::clients::traffic::Echo;
 use tests::ids::{AP, PN};
-use tests::pulse::{Pulse, PulseStats};
-use tests::traffic::Echo;
+use tests::workloads::flow::Flow;
+use tests::workloads::pulse::{Pulse, PulseStats};
 use tests::{Attached, Container, Host, Lab, eventually, patience, seconds, want};
 
 const PORT: u16 = 8080;

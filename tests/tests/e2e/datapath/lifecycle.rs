@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::lab::link_names;
-use tests::line::{Line, LineShape};
+use tests::underlay::line::{Line, LineShape};
 use tests::wait::{patience, pause, timed};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
-use tests::findings::wait_for_finding;
+use tests::checks::findings::wait_for_finding;
 use tests::ids::{AP, AP2, PN, PN2, PN3};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 

@@ -5,13 +5,13 @@ use std::net::UdpSocket;
 use std::os::fd::AsRawFd as _;
 
 use rustix::process::Signal;
-use tests::findings::break_and_undo;
-use tests::first_calls::FirstCaller;
+use tests::checks::findings::break_and_undo;
 use tests::ids::{AP, PN};
-use tests::internet::wait_for_path;
-use tests::line::{Line, LineShape};
 use tests::netns::Netns;
-use tests::topology::deny_by_default;
+use tests::underlay::internet::wait_for_path;
+use tests::underlay::line::{Line, LineShape};
+use tests::underlay::topology::deny_by_default;
+use tests::workloads::first_calls::FirstCaller;
 use tests::{Host, Lab, eventually, seconds, want};
 
 const FINDING: &str = "tiebreak-missing";

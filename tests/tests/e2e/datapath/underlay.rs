@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use hickory_proto::rr::RecordType;
-use tests::findings::{break_and_undo, wait_for_finding, wait_for_no_finding};
-use tests::flow::Flow;
+use tests::checks::findings::{break_and_undo, wait_for_finding, wait_for_no_finding};
 use tests::ids::{AP, PN};
-use tests::sniffer::Sniffer;
+use tests::underlay::sniffer::Sniffer;
+use tests::workloads::flow::Flow;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;

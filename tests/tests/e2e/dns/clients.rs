@@ -18,8 +18,9 @@ use resolver::{
     ZoneMember,
 };
 use rustix::mount::{UnmountFlags, unmount};
+use tests::clients::dns;
 use tests::ids::{AP, PN, ZONE, name};
-use tests::{Netns, dns, process};
+use tests::{Netns, process};
 
 /// The number of containers in each process type.
 const COUNTS: [usize; 5] = [1, 20, 30, 100, 1022];

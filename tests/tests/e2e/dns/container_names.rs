@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use hickory_proto::rr::RecordType;
-use tests::docker::{Docker, IMAGE};
-use tests::podman::Podman;
-use tests::{Host, Lab, Netns, Outcome, dns, eventually, process, seconds, want};
+use tests::clients::dns;
+use tests::programs::docker::{Docker, IMAGE};
+use tests::programs::podman::Podman;
+use tests::{Host, Lab, Netns, Outcome, eventually, process, seconds, want};
 
 const COMPOSE_FILE: &str = "
 services:

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::process::{Child, Stdio};
 
-use tests::docker::{Docker, IMAGE};
+use tests::programs::docker::{Docker, IMAGE};
 use tests::{Container, Host, Lab, Netns, eventually, patience, process, seconds, want};
 
 const PUBLIC_NAME: &str = "www.example.org";

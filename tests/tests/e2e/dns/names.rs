@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use tests::findings::break_and_undo;
+use tests::checks::findings::break_and_undo;
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::{Attached, Container, Host, Lab, eventually, lab, patience, seconds, want};
 

@@ -6,10 +6,12 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 
-use tests::docker::{Docker, IMAGE, image_of};
+use tests::checks::guide;
+use tests::clients::http;
+use tests::clients::traffic::ask_tcp;
 use tests::ids::{AP, PN, name};
-use tests::traffic::ask_tcp;
-use tests::{Host, Lab, Netns, eventually, guide, http, patience, process, seconds, want};
+use tests::programs::docker::{Docker, IMAGE, image_of};
+use tests::{Host, Lab, Netns, eventually, patience, process, seconds, want};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/proxies.md");
 const MODULE: &str = "/usr/lib/nginx/modules/ngx_http_modsecurity_module.so";
@@ -185,7 +187,7 @@ fn deploy_and_hide(lab: &str, page: &str, network: &str, backends: &str) {
     );
     wait_for_backends(b.netns(), a.address(), &["old-1", "old-2"]);
 
-    let load = tests::load::Load::start(b.netns(), (a.address(), PUBLISHED).into(), 30, false);
+    let load = tests::workloads::load::Load::start(b.netns(), (a.address(), PUBLISHED).into(), 30, false);
     run(a, &command(page, "warren allow"));
     run(a, &command(page, "--rules enforce"));
     for at in [1, 2] {

@@ -4,8 +4,8 @@ use std::process::{Child, Stdio};
 use std::{fs, thread};
 
 use rustix::process::Signal;
-use tests::docker::IMAGE;
-use tests::podman::Podman;
+use tests::programs::docker::IMAGE;
+use tests::programs::podman::Podman;
 use tests::{Container, Host, Lab, eventually, patience, process, seconds, wait, want};
 
 const PUBLIC_ADDRESS: &str = "192.0.2.80";

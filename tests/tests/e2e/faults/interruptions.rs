@@ -1,8 +1,9 @@
 //! `warren up`, `down` and `hosts add` finish their job when they are run again. strace kills the first run at each of its
 //! steps in turn: at every `fsync`, which ends a change on disk, or at every `write` to the other machine.
 
-use tests::machine::Machine;
-use tests::{Lab, process, ssh};
+use tests::machines::machine::Machine;
+use tests::machines::ssh;
+use tests::{Lab, process};
 
 /// More steps than any command has.
 const STEPS_MAX: usize = 100;

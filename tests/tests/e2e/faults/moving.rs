@@ -5,9 +5,9 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 use std::{fs, thread};
 
-use tests::docker::{Docker, IMAGE};
 use tests::ids::{AP, PN};
 use tests::process::{self, Place};
+use tests::programs::docker::{Docker, IMAGE};
 use tests::{Host, Lab, eventually, seconds, want};
 
 /// Two hosts. The second one detects its address, and the first one does not hear it there.

@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{UnmountFlags, unmount};
-use tests::findings::{wait_for_finding, wait_for_no_finding};
-use tests::machine::{Init, Machine};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
+use tests::machines::machine::{Init, Machine};
 use tests::process::{self, Place};
 use tests::{Host, Lab, Outcome, eventually, lab, seconds, want};
 

@@ -343,7 +343,7 @@ fn two_agents_on_one_host_need_different_vxlan_ports() {
     let (c1, c2) = (hosts[0].container("c1"), hosts[1].container("c2"));
     c1.join(PN, AP, "web");
     let two = c2.join(PN, AP, "web");
-    let vni = tests::forge::vni(&hosts[1], PN);
+    let vni = tests::underlay::forge::vni(&hosts[1], PN);
     let _echo = c2.echo(PORT);
     let theirs = hosts[1].container("theirs");
     {

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
-use tests::findings::break_and_undo;
+use tests::checks::findings::break_and_undo;
 use tests::ids::{AP, AP2, PN, name};
 use tests::{Host, Lab, eventually, process, seconds, want};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use rustix::process::Signal;
-use tests::dns::{Poll, Reply};
+use tests::clients::dns::{Poll, Reply};
 use tests::ids::{AP, AP2, PN, name};
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 

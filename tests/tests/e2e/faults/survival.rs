@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
-use tests::dns::Poll;
+use tests::clients::dns::Poll;
+use tests::clients::traffic::Echo;
 use tests::ids::{AP, PN, name};
-use tests::pulse::{Pulse, PulseStats};
-use tests::traffic::Echo;
+use tests::workloads::pulse::{Pulse, PulseStats};
 use tests::{Attached, Container, Host, Lab, eventually, patience, seconds, want};
 
 const PORT: u16 = 8080;

@@ -6,9 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::net::UnixListener;
 
-use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::clients::traffic::Echo;
 use tests::process::{self, Background};
-use tests::traffic::Echo;
 use tests::wait::pause;
 use tests::{Host, Lab, eventually, seconds, want};
 
@@ -183,7 +183,8 @@ fn unix_sockets_are_used_by_a_group_and_never_as_root() {
             .netns()
             .enter(|| TcpStream::connect((address, 6379)))
             .map_err(|error| error.to_string())?;
-        let response = tests::http::ask(stream, "GET", "/", "", b"").map_err(|error| error.to_string())?;
+        let response =
+            tests::clients::http::ask(stream, "GET", "/", "", b"").map_err(|error| error.to_string())?;
         want(response.body == "pong", response)
     });
 

@@ -1,9 +1,10 @@
 //! `warren forward` in an SSH session.
 
-use tests::machine::{Init, Machine};
-use tests::traffic::{Echo, ask_tcp};
+use tests::clients::traffic::{Echo, ask_tcp};
+use tests::machines::machine::{Init, Machine};
+use tests::machines::ssh;
 use tests::wait::pause;
-use tests::{Lab, eventually, process, seconds, ssh, want};
+use tests::{Lab, eventually, process, seconds, want};
 
 #[track_caller]
 fn wait_for_port(machine: &Machine, port: u16, is_open: bool) {

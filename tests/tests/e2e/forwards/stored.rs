@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
-use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::{Host, Lab, eventually, patience, seconds, want};
 
 use crate::tables::shop::{App, prints, region};

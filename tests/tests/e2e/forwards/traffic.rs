@@ -3,10 +3,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use tests::cost::resident_mb;
-use tests::findings::wait_for_finding;
+use tests::checks::cost::resident_mb;
+use tests::checks::findings::wait_for_finding;
+use tests::clients::traffic::{Echo, ask_tcp};
 use tests::process::{self, Background};
-use tests::traffic::{Echo, ask_tcp};
 use tests::{Lab, Netns, eventually, patience, seconds, want};
 
 use super::{client, open_files, reaches};

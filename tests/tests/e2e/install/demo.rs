@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use tests::docker::{Docker, image_of};
 use tests::process::Background;
+use tests::programs::docker::{Docker, image_of};
 use tests::{Lab, eventually, process, seconds, want};
 
 /// Finds a program in `PATH`.

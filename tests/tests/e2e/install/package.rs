@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use tests::ids::{AP, PN};
-use tests::machine::{Foreground, Init, Machine, WARREN};
+use tests::machines::machine::{Foreground, Init, Machine, WARREN};
 use tests::process::{self, Place};
 use tests::{Lab, Outcome, eventually, seconds, want};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tests::machine::Machine;
+use tests::machines::machine::Machine;
 use tests::process;
 
 /// Boots a machine whose apt knows no packages, with the command `/package` of `programs/package`.

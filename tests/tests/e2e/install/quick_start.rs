@@ -5,10 +5,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use tests::docker::image_of;
-use tests::guide::{self, Step, steps};
-use tests::machine::{Foreground, Init, Machine};
-use tests::{Lab, eventually, process, seconds, ssh, wait, want};
+use tests::checks::guide::{self, Step, steps};
+use tests::machines::machine::{Foreground, Init, Machine};
+use tests::machines::ssh;
+use tests::programs::docker::image_of;
+use tests::{Lab, eventually, process, seconds, wait, want};
 
 /// The README's placeholder for the randomly generated region name.
 const REGION: &str = "blue-otter";
@@ -177,7 +178,7 @@ fn follow_guides(name: &str, pages: &[&str]) {
 fn podman_calls_the_hook_that_up_has_installed() {
     process::need(&["podman", "runc", "conmon", "busybox"]);
     let lab = Lab::new("up-hook");
-    let prepare = |upper: &Path| _ = tests::docker::image(&upper.join("root"));
+    let prepare = |upper: &Path| _ = tests::programs::docker::image(&upper.join("root"));
     let machine = Machine::boot("host-a", prepare, &[(&process::warren(), "/usr/local/bin/warren")]);
     machine.connect(&lab, 1);
     machine.run(&format!("{WRITABLE_CGROUPS}; warren up")).ok();

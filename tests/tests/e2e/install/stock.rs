@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use tests::docker::image_of;
-use tests::guide::{self, steps};
-use tests::machine::{Init, Machine};
-use tests::stock::StockServer;
+use tests::checks::guide::{self, steps};
+use tests::machines::machine::{Init, Machine};
+use tests::machines::stock::StockServer;
+use tests::programs::docker::image_of;
 use tests::wait::timed;
 use tests::{Lab, Outcome, eventually, process, seconds, want};
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tests::ids::{AP, PN, name};
-use tests::machine::{self, Machine};
+use tests::machines::machine::{self, Machine};
 use tests::{eventually, process, seconds, want};
 
 /// Boots a machine with the binary, the systemd units and a configuration.

@@ -12,12 +12,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use tests::dns::Poll;
-use tests::flow::Flow;
-use tests::internet::paths;
-use tests::machine::{Init, Machine, WARREN};
-use tests::pulse::Pulse;
-use tests::traffic::Echo;
+use tests::clients::dns::Poll;
+use tests::clients::traffic::Echo;
+use tests::machines::machine::{Init, Machine, WARREN};
+use tests::underlay::internet::paths;
+use tests::workloads::flow::Flow;
+use tests::workloads::pulse::Pulse;
 use tests::{Attached, Container, Host, Lab, eventually, lab, patience, process, seconds, want};
 
 use self::from::Release;

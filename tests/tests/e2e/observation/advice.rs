@@ -3,10 +3,10 @@
 use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
-use tests::docker::IMAGE;
-use tests::findings::{break_and_repair, wait_for_finding, wait_for_no_finding};
-use tests::internet::{Internet, wait_for_path};
-use tests::topology::Nat;
+use tests::checks::findings::{break_and_repair, wait_for_finding, wait_for_no_finding};
+use tests::programs::docker::IMAGE;
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::topology::Nat;
 use tests::{Lab, eventually, lab, seconds, want};
 
 use crate::runtimes::shop::{Shop, resolves, words};

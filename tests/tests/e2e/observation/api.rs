@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
-use tests::http::Response;
+use tests::clients::http::Response;
 use tests::ids::{AP, PN, PN2};
 use tests::{Host, Lab, patience, seconds};
 

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use tests::docker::{Docker, IMAGE};
+use tests::checks::guide;
 use tests::process::{self, Background};
+use tests::programs::docker::{Docker, IMAGE};
 use tests::wait::pause;
-use tests::{Container, Host, Lab, eventually, guide, seconds, want};
+use tests::{Container, Host, Lab, eventually, seconds, want};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/autoscaling.md");
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use serde_json::Value;
-use tests::findings::break_and_undo;
+use tests::checks::findings::break_and_undo;
 use tests::ids::{AP, PN};
 use tests::process;
 use tests::{Host, Lab, Outcome, eventually, seconds, want};

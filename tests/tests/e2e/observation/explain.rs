@@ -2,8 +2,8 @@
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tests::faults::sabotage::Saboteur;
 use tests::ids::{AP, PN, PN2, name};
-use tests::sabotage::Saboteur;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 /// Two hosts with a container on each.

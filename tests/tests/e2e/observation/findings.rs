@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use tests::findings::{break_and_undo, findings, wait_for_finding};
-use tests::internet::{Internet, wait_for_path};
-use tests::topology::Nat;
+use tests::checks::findings::{break_and_undo, findings, wait_for_finding};
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::topology::Nat;
 use tests::{Host, Lab, eventually, lab, seconds, want};
 
 #[test]
@@ -62,7 +62,7 @@ fn another_vxlan_device_is_reported_if_it_keeps_containers_from_joining() {
     break_and_undo(a, ("vxlan-port-taken", "VXLAN device other"), seconds(15), || add("external"), remove);
 
     let (_server, member) = b.web();
-    let same_vni = || add(&format!("id {}", tests::forge::vni(b, tests::ids::PN)));
+    let same_vni = || add(&format!("id {}", tests::underlay::forge::vni(b, tests::ids::PN)));
     break_and_undo(a, ("vni-taken", "VXLAN device other"), seconds(15), same_vni, |_| {
         a.netns().run("ip link del other")
     });

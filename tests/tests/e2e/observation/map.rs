@@ -5,10 +5,11 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 
 use rustix::process::Signal;
-use tests::map::{edge, map, requests, wait_observed};
+use tests::checks::cost;
+use tests::checks::map::{edge, map, requests, wait_observed};
 use tests::process::{Background, Place};
 use tests::wait::{patience, timed};
-use tests::{Attached, Container, Host, Lab, cost, eventually, process, seconds, want};
+use tests::{Attached, Container, Host, Lab, eventually, process, seconds, want};
 
 const WEB_TO_API: [&str; 2] = ["web", "api"];
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";

@@ -9,10 +9,11 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use node::traffic::Edge;
-use tests::docker::{Docker, IMAGE, image_of};
-use tests::map::{edge, map, requests, wait_observed};
+use tests::checks::guide;
+use tests::checks::map::{edge, map, requests, wait_observed};
+use tests::programs::docker::{Docker, IMAGE, image_of};
 use tests::wait::{patience, pause};
-use tests::{Host, Lab, Netns, Outcome, eventually, guide, process, seconds, want};
+use tests::{Host, Lab, Netns, Outcome, eventually, process, seconds, want};
 
 /// Network, app and host of each container. The first three are servers.
 const CONTAINERS: [(&str, &str, usize); 5] =

@@ -1,8 +1,8 @@
 //! A network card whose VXLAN offload is broken, as vmxnet3 on some versions of ESXi: pings pass inside VXLAN, and so do
 //! plain datagrams to the VXLAN port, but UDP inside VXLAN is lost.
 
-use tests::findings::{wait_for_finding, wait_for_no_finding};
-use tests::machine::{Init, Machine};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
+use tests::machines::machine::{Init, Machine};
 use tests::netns::Netns;
 use tests::{Lab, eventually, seconds, want};
 

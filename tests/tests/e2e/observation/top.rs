@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::Duration;
 
-use tests::dns::Poll;
-use tests::flow::Flow;
+use tests::clients::dns::Poll;
 use tests::ids::PN;
 use tests::process::{self, Place};
+use tests::workloads::flow::Flow;
 use tests::{Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;

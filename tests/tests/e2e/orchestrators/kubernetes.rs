@@ -1,8 +1,9 @@
 //! Two nodes, one of them with the directories of k3s, and a Docker host outside of the cluster.
 
-use tests::load::Load;
+use tests::checks::guide;
 use tests::wait::pause;
-use tests::{Lab, guide, seconds};
+use tests::workloads::load::Load;
+use tests::{Lab, seconds};
 
 use super::cluster::{self, GUIDE, K3S, USUAL, apply, run_pod};
 use super::node::{self, Node, each, loses_nothing};

@@ -1,8 +1,9 @@
 //! Ordinary set-ups of Kubernetes beside the guide's.
 
 use serde_json::json;
+use tests::checks::guide;
 use tests::wait::pause;
-use tests::{Lab, guide, seconds};
+use tests::{Lab, seconds};
 
 use super::cluster::{self, GKE, GUIDE, K3S, apply, run_pod};
 use super::kubernetes::{JOIN, LIST, in_pod};

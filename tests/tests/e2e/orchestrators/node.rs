@@ -5,13 +5,13 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use tests::checks::findings::repair_in_shell;
+use tests::checks::guide::{self, Step};
 use tests::cli::Outcome;
-use tests::docker::image_of;
-use tests::findings::repair_in_shell;
-use tests::guide::{self, Step};
-use tests::load::Load;
-use tests::machine::{Init, Machine};
+use tests::machines::machine::{Init, Machine};
 use tests::netns::Netns;
+use tests::programs::docker::image_of;
+use tests::workloads::load::Load;
 use tests::{Lab, eventually, process, seconds, want};
 
 /// The server answers 503 for its first two seconds, and for good with `BROKEN`, so only a check tells when it is ready.

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use tests::checks::guide;
 use tests::wait::pause;
-use tests::{Lab, guide, seconds};
+use tests::{Lab, seconds};
 
 use super::node::{self, Node, each, loses_nothing};
 use super::nomad_lab::{self, GUIDE, in_task, job};

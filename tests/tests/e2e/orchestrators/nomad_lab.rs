@@ -42,7 +42,7 @@ pub fn start(node: &Node) {
 /// The guide's job, with these texts replaced.
 #[track_caller]
 pub fn job(edits: &[(&str, &str)]) -> String {
-    edits.iter().fold(tests::guide::file(GUIDE, "api.nomad.hcl").to_owned(), |job, (old, new)| {
+    edits.iter().fold(tests::checks::guide::file(GUIDE, "api.nomad.hcl").to_owned(), |job, (old, new)| {
         assert!(job.contains(old), "the guide's job has no {old}");
         job.replacen(old, new, 1)
     })

@@ -1,8 +1,8 @@
 //! All three kinds of workloads in one network.
 
 use tests::Lab;
-use tests::internet::Internet;
-use tests::topology::Nat;
+use tests::underlay::internet::Internet;
+use tests::underlay::topology::Nat;
 
 use super::{cluster, node, nomad_lab};
 

@@ -7,10 +7,11 @@ mod successors;
 
 use std::time::Duration;
 
-use tests::flow::Flow;
-use tests::machine::{Init, Machine, WARREN};
-use tests::traffic::Echo;
-use tests::{Attached, Lab, Netns, Outcome, eventually, seconds, ssh, want};
+use tests::clients::traffic::Echo;
+use tests::machines::machine::{Init, Machine, WARREN};
+use tests::machines::ssh;
+use tests::workloads::flow::Flow;
+use tests::{Attached, Lab, Netns, Outcome, eventually, seconds, want};
 
 use super::setups::{prints, talk};
 use super::web::goes_on;

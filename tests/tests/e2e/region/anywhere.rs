@@ -3,15 +3,16 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use tests::findings::break_and_undo;
-use tests::flow::{Flow, MARK};
+use tests::checks::findings::break_and_undo;
 use tests::ids::PN;
-use tests::internet::{HomeSite, Internet, paths, wait_for_path};
-use tests::pulse::Pulse;
-use tests::sniffer::Sniffer;
-use tests::topology::{Nat, deny_by_default};
+use tests::underlay::internet::{HomeSite, Internet, paths, wait_for_path};
+use tests::underlay::sniffer::Sniffer;
+use tests::underlay::topology::{Nat, deny_by_default};
 use tests::wait::{clock, paced};
-use tests::{Host, Lab, bulk, eventually, lab, seconds, want};
+use tests::workloads::bulk;
+use tests::workloads::flow::{Flow, MARK};
+use tests::workloads::pulse::Pulse;
+use tests::{Host, Lab, eventually, lab, seconds, want};
 
 use super::web::{Web, goes_on};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use gossip::invitation::{JoinRefused, JoinRoute, JoiningHost, Token, request_certificate};
 use gossip::trust::certificate::to_pem;
 use gossip::trust::key::SigningKey;
-use tests::flow::Flow;
 use tests::host::GOSSIP_PORT;
+use tests::workloads::flow::Flow;
 use tests::{Host, Lab, eventually, patience, seconds, want};
 
 const PORT: u16 = 8080;

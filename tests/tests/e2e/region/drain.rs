@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
-use tests::flow::Flow;
 use tests::ids::{AP, PN};
+use tests::workloads::flow::Flow;
 use tests::{Container, Host, Lab, eventually, seconds, want};
 
 const PORT: u16 = 8080;

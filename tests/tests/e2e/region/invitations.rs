@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use tests::Lab;
-use tests::machine::{Init, Machine};
+use tests::machines::machine::{Init, Machine};
 
 fn machine(lab: &Lab, name: &str, number: u8) -> Machine {
     let machine = Machine::with_binary(Init::Systemd, name);

@@ -4,12 +4,13 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
-use tests::findings::{break_and_undo, findings, wait_for_finding};
-use tests::internet::{HomeSite, Internet, wait_for_path};
-use tests::line::{Line, LineShape};
-use tests::topology::{Nat, Switch};
+use tests::checks::findings::{break_and_undo, findings, wait_for_finding};
+use tests::underlay::internet::{HomeSite, Internet, wait_for_path};
+use tests::underlay::line::{Line, LineShape};
+use tests::underlay::topology::{Nat, Switch};
 use tests::wait::pause;
-use tests::{Host, Lab, bulk, eventually, lab, patience, seconds, want};
+use tests::workloads::bulk;
+use tests::{Host, Lab, eventually, lab, patience, seconds, want};
 
 use super::remote_joins::{at_home, joins_as_remote};
 use super::setups::{fails, machines, plug, prints};

@@ -1,7 +1,7 @@
 //! What happens to a region in its first months: machines are replaced, issuers lost, and certificates expire.
 
-use tests::machine::{Init, Machine};
-use tests::topology::lose;
+use tests::machines::machine::{Init, Machine};
+use tests::underlay::topology::lose;
 use tests::{Lab, eventually, seconds, want};
 
 fn machine(lab: &Lab, name: &str, number: u8) -> Machine {

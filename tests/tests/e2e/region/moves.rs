@@ -1,9 +1,9 @@
 //! Hosts and relays whose addresses change.
 
-use tests::findings::repair_in_shell;
-use tests::internet::{Internet, wait_for_path};
-use tests::machine::{Init, Machine};
-use tests::topology::{Nat, Switch, router};
+use tests::checks::findings::repair_in_shell;
+use tests::machines::machine::{Init, Machine};
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::topology::{Nat, Switch, router};
 use tests::wait::timed;
 use tests::{Lab, Netns, eventually, lab, patience, seconds, want};
 

@@ -1,9 +1,9 @@
 //! `warren up` on hosts that the region cannot dial, or that cannot dial the region. The set-ups are those of
 //! `docs/guides/anywhere.md`.
 
-use tests::findings::finding_in;
-use tests::machine::{Init, Machine};
-use tests::topology::{Nat, Switch, deny_by_default, router};
+use tests::checks::findings::finding_in;
+use tests::machines::machine::{Init, Machine};
+use tests::underlay::topology::{Nat, Switch, deny_by_default, router};
 use tests::{Lab, Netns, eventually, seconds, want};
 
 use super::setups::{fails, machines, plug, talk};

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tests::ids::{AP, PN};
-use tests::pulse::Pulse;
 use tests::wait::pause;
+use tests::workloads::pulse::Pulse;
 use tests::{Attached, Container, Host, Lab, eventually, patience, seconds, want};
 
 const PORT: u16 = 8080;

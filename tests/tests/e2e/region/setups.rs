@@ -1,9 +1,9 @@
 //! `warren up` and the command that it prints, on the networks that rented hosts have. The set-ups are those of
 //! `docs/guides/anywhere.md`.
 
-use tests::findings::{finding_in, repair_in_shell};
-use tests::machine::{Foreground, Init, Machine, WARREN};
-use tests::topology::{Nat, Switch, deny_by_default, router};
+use tests::checks::findings::{finding_in, repair_in_shell};
+use tests::machines::machine::{Foreground, Init, Machine, WARREN};
+use tests::underlay::topology::{Nat, Switch, deny_by_default, router};
 use tests::wait::{patience, timed};
 use tests::{Attached, Lab, Outcome, eventually, seconds, want};
 

@@ -5,13 +5,14 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use tests::findings::{wait_for_finding, wait_for_no_finding};
-use tests::internet::Internet;
-use tests::line::{LineQueue, LineShape};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::process::{Background, need};
-use tests::topology::{Nat, Switch, block};
+use tests::underlay::internet::Internet;
+use tests::underlay::line::{LineQueue, LineShape};
+use tests::underlay::topology::{Nat, Switch, block};
 use tests::wait::{clock, paced};
-use tests::{Lab, bulk, eventually, lab, patience, seconds, want};
+use tests::workloads::bulk;
+use tests::{Lab, eventually, lab, patience, seconds, want};
 
 use super::remote_joins::{at_home, joins_as_remote};
 use super::setups::{fails, machines, plug, prints, talk};

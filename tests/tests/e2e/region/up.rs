@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use tests::machine::{Foreground, Init, Machine, WARREN};
+use tests::machines::machine::{Foreground, Init, Machine, WARREN};
 use tests::{Lab, process};
 
 /// Starts a machine on the lab's switch with only the binary installed.

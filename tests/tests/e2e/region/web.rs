@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tests::flow::Flow;
-use tests::traffic::Echo;
+use tests::clients::traffic::Echo;
+use tests::workloads::flow::Flow;
 use tests::{Attached, Container, Host, eventually, seconds, want};
 
 const PORT: u16 = 8080;

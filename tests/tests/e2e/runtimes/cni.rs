@@ -10,10 +10,11 @@ use std::process::{Child, Stdio};
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tests::docker::{Docker, IMAGE};
+use tests::clients::dns;
+use tests::clients::traffic::{Echo, ask_tcp, ask_udp};
 use tests::ids::{AP, AP2, PN, name};
-use tests::traffic::{Echo, ask_tcp, ask_udp};
-use tests::{Container, Host, Lab, Netns, dns, eventually, process, seconds, want};
+use tests::programs::docker::{Docker, IMAGE};
+use tests::{Container, Host, Lab, Netns, eventually, process, seconds, want};
 
 const PORT: u16 = 3000;
 

@@ -3,8 +3,8 @@
 use std::fs;
 
 use serde_json::json;
-use tests::docker::IMAGE;
 use tests::ids::{AP, PN, name};
+use tests::programs::docker::IMAGE;
 use tests::{Lab, eventually, process, seconds, want};
 
 use super::shop::{Shop, words};

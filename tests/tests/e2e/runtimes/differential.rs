@@ -15,7 +15,7 @@ mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use tests::docker::major_version;
+use tests::programs::docker::major_version;
 use tests::seeds::seeds;
 use tests::wait::timed;
 use tests::{eventually, seconds};

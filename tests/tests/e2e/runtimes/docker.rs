@@ -5,10 +5,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
-use tests::docker::{Docker, IMAGE};
+use tests::clients::http;
+use tests::clients::traffic::{Echo, ask_tcp, ask_udp};
 use tests::ids::{AP, AP2, PN, PN2, name};
-use tests::traffic::{Echo, ask_tcp, ask_udp};
-use tests::{Host, Lab, Netns, eventually, http, patience, seconds, want};
+use tests::programs::docker::{Docker, IMAGE};
+use tests::{Host, Lab, Netns, eventually, patience, seconds, want};
 
 const PORT: u16 = 3000;
 /// The largest UDP payload: the MTU of `wg0` on a 1500-byte underlay, minus the IPv4 and UDP headers.

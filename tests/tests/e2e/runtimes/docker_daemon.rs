@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use serde_json::json;
-use tests::docker::{IMAGE, image};
-use tests::machine::{self, Machine};
+use tests::machines::machine::{self, Machine};
+use tests::programs::docker::{IMAGE, image};
 use tests::{Lab, eventually, process, seconds, want};
 
 #[test]

@@ -8,10 +8,11 @@ use std::thread;
 use super::shop::{self, Shop, compose_file, resolve, resolves, words};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use tests::docker::{self, Docker, IMAGE};
-use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
-use tests::traffic::Echo;
-use tests::{Lab, eventually, http, seconds, want};
+use tests::checks::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::clients::http;
+use tests::clients::traffic::Echo;
+use tests::programs::docker::{self, Docker, IMAGE};
+use tests::{Lab, eventually, seconds, want};
 
 const PORT: u16 = 3000;
 

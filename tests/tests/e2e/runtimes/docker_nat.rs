@@ -1,8 +1,8 @@
 //! Docker on remote hosts.
 
-use tests::docker::{Docker, IMAGE};
-use tests::internet::{Internet, wait_for_path};
-use tests::topology::Nat;
+use tests::programs::docker::{Docker, IMAGE};
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::topology::Nat;
 use tests::{Lab, eventually, lab, seconds, want};
 
 #[test]

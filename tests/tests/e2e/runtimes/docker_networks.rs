@@ -1,7 +1,7 @@
 //! Networks that have gone from the region also go from Docker.
 
-use tests::docker::{Docker, IMAGE};
-use tests::findings::break_and_repair;
+use tests::checks::findings::break_and_repair;
+use tests::programs::docker::{Docker, IMAGE};
 use tests::{Lab, eventually, lab, seconds, want};
 
 #[track_caller]

@@ -1,9 +1,9 @@
 //! Each of Docker's network options works, or a message says why not.
 
 use super::shop::{Shop, compose_file, resolves, words};
-use tests::docker::IMAGE;
-use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
-use tests::traffic::Echo;
+use tests::checks::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::clients::traffic::Echo;
+use tests::programs::docker::IMAGE;
 use tests::{Lab, eventually, seconds, want};
 
 #[test]
@@ -146,8 +146,10 @@ fn options_that_cannot_work_are_refused_or_reported() {
 
     let address = shop.start_container("db", "-p 127.0.0.1:8080:3000 --add-host extra:192.0.2.9");
     let _echo = Echo::serve(&shop.docker.container("db"), "db", 3000);
-    let published =
-        shop.host.netns().enter(|| tests::traffic::ask_tcp("127.0.0.1:8080".parse().unwrap(), b"ping"));
+    let published = shop
+        .host
+        .netns()
+        .enter(|| tests::clients::traffic::ask_tcp("127.0.0.1:8080".parse().unwrap(), b"ping"));
     assert_eq!(published.unwrap(), "db");
     shop.start_container(
         "linked",

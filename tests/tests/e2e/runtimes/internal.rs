@@ -1,8 +1,8 @@
 //! Internal networks give their containers no way out.
 
-use tests::docker::IMAGE;
-use tests::findings::{break_and_repair, wait_for_finding, wait_for_no_finding};
-use tests::podman::Podman;
+use tests::checks::findings::{break_and_repair, wait_for_finding, wait_for_no_finding};
+use tests::programs::docker::IMAGE;
+use tests::programs::podman::Podman;
 use tests::{Lab, Netns, eventually, seconds, want};
 
 use super::shop::Shop;
@@ -113,7 +113,7 @@ fn podman_networks_are_internal_and_in_the_catalog() {
 
     let proxy = hosts[0].bare_container("proxy");
     proxy.join("back", "proxy", "web");
-    let catalog = tests::catalog::CatalogClient::new(&hosts[0], proxy.netns());
+    let catalog = tests::programs::catalog::CatalogClient::new(&hosts[0], proxy.netns());
     catalog.wait_for(&["app", "db"]);
     let config = &catalog.call("GET /containers/db/json").json()["Config"];
     assert!(

@@ -1,10 +1,10 @@
 //! Containers join a network by label, whether they start before or after the agent. They leave when they stop, even if
 //! the agent is down at the time.
 
-use tests::docker::{Docker, IMAGE, image};
-use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::ids::{AP, AP2, PN, PN2};
-use tests::podman::Podman;
+use tests::programs::docker::{Docker, IMAGE, image};
+use tests::programs::podman::Podman;
 use tests::{Host, Lab, Netns, eventually, seconds, want};
 
 /// The arguments for `docker run` or `podman run`, which take the same options.

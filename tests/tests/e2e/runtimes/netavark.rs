@@ -8,11 +8,12 @@ use std::process::Stdio;
 
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
-use tests::docker::IMAGE;
+use tests::clients::dns;
+use tests::clients::traffic::{Echo, ask_tcp};
 use tests::ids::{AP, AP2, PN, name};
-use tests::podman::Podman;
-use tests::traffic::{Echo, ask_tcp};
-use tests::{Host, Lab, dns, eventually, process, seconds, want};
+use tests::programs::docker::IMAGE;
+use tests::programs::podman::Podman;
+use tests::{Host, Lab, eventually, process, seconds, want};
 
 const PORT: u16 = 3000;
 

@@ -3,11 +3,12 @@
 use std::fs;
 
 use hickory_proto::rr::RecordType;
-use tests::docker::{Docker, IMAGE};
+use tests::clients::dns;
+use tests::clients::traffic::{Echo, ask_tcp};
 use tests::ids::{AP, AP2, PN, PN2, name};
-use tests::podman::Podman;
-use tests::traffic::{Echo, ask_tcp};
-use tests::{Host, Lab, Outcome, dns, eventually, seconds, want};
+use tests::programs::docker::{Docker, IMAGE};
+use tests::programs::podman::Podman;
+use tests::{Host, Lab, Outcome, eventually, seconds, want};
 
 const PORT: u16 = 3000;
 

@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 
 use hickory_proto::rr::RecordType;
-use tests::docker::{Docker, IMAGE};
-use tests::{Container, Host, Lab, Netns, Outcome, dns, eventually, seconds, want};
+use tests::clients::dns;
+use tests::programs::docker::{Docker, IMAGE};
+use tests::{Container, Host, Lab, Netns, Outcome, eventually, seconds, want};
 
 pub fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()

@@ -5,10 +5,10 @@ use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 
 use rustix::mount::mount_bind;
-use tests::docker::{Docker, IMAGE};
-use tests::podman::Podman;
+use tests::clients::traffic::{Echo, ask_tcp};
 use tests::process::{Background, Place};
-use tests::traffic::{Echo, ask_tcp};
+use tests::programs::docker::{Docker, IMAGE};
+use tests::programs::podman::Podman;
 use tests::{Container, Host, Lab, Netns, eventually, process, seconds, want};
 
 const PUBLIC_ADDRESS: &str = "192.0.2.80";

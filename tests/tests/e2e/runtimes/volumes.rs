@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use tests::docker::{Docker, IMAGE};
-use tests::findings::{findings, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{findings, wait_for_finding, wait_for_no_finding};
+use tests::programs::docker::{Docker, IMAGE};
 use tests::{Lab, lab, seconds};
 
 use super::shop::{has_network, words};

@@ -4,11 +4,11 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 
 use rustix::process::Signal;
-use tests::forge::{send_raw, send_vxlan, vni};
 use tests::ids::{AP, AP2, PN, PN2, name};
-use tests::internet::{Internet, wait_for_path};
-use tests::sniffer::{Frame, Kind, Sniffer};
-use tests::topology::Nat;
+use tests::underlay::forge::{send_raw, send_vxlan, vni};
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::sniffer::{Frame, Kind, Sniffer};
+use tests::underlay::topology::Nat;
 use tests::{Attached, Container, Host, Lab, Outcome, eventually, patience, process, seconds, want};
 
 const PORT: u16 = 8080;

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
-use tests::forge::{mac, send_vxlan, udp_frame, vni};
+use tests::faults::sabotage::Saboteur;
 use tests::ids::{AP, PN};
-use tests::sabotage::Saboteur;
-use tests::sniffer::{Frame, Kind, Sniffer};
+use tests::underlay::forge::{mac, send_vxlan, udp_frame, vni};
+use tests::underlay::sniffer::{Frame, Kind, Sniffer};
 use tests::wait::pause;
 use tests::{Attached, Container, Host, Lab, Netns, eventually, seconds, want};
 

@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use tests::forge::{mac, send_vxlan, udp_frame, vni};
 use tests::ids::{AP, AP2, PN, PN2};
 use tests::lab::REGION;
-use tests::sniffer::{Frame, Kind, Sniffer};
+use tests::underlay::forge::{mac, send_vxlan, udp_frame, vni};
+use tests::underlay::sniffer::{Frame, Kind, Sniffer};
 use tests::wait::{pause, timed};
 use tests::{Attached, Container, Host, Lab, eventually, patience, seconds, want};
 
@@ -287,7 +287,7 @@ fn the_underlay_carries_only_gossip_and_encrypted_vxlan() {
     let _echo = c2.echo(PORT);
     let to = std::net::SocketAddr::from((two.address, PORT));
     let payload = SECRET.repeat(200);
-    let name = c1.netns().enter(|| tests::traffic::ask_tcp(to, &payload)).unwrap();
+    let name = c1.netns().enter(|| tests::clients::traffic::ask_tcp(to, &payload)).unwrap();
     assert_eq!(name, "c2");
     c1.netns().enter(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();

@@ -8,10 +8,10 @@ use gossip::id::{AppId, MemberId, NetworkId};
 use gossip::record::{COUNTER_LAST, HostRecord, MemberRecord, NetworkRecord, PublicKey, Record, Toggle};
 use node::host::projection::StableName;
 use serde_json::{Value, json};
-use tests::docker::{Docker, IMAGE};
-use tests::findings::{findings, run_repair, wait_for_finding, wait_for_no_finding};
-use tests::internet::{Internet, paths, wait_for_path};
-use tests::topology::Nat;
+use tests::checks::findings::{findings, run_repair, wait_for_finding, wait_for_no_finding};
+use tests::programs::docker::{Docker, IMAGE};
+use tests::underlay::internet::{Internet, paths, wait_for_path};
+use tests::underlay::topology::Nat;
 use tests::{Attached, Container, Host, Lab, eventually, lab, seconds, want};
 
 use self::changed_agent::ChangedAgent;

@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use tests::breakage::{Breakage, SPARE};
-use tests::findings::repair_in_shell;
+use tests::checks::findings::repair_in_shell;
+use tests::machines::breakage::{Breakage, SPARE};
 use tests::{Lab, eventually, seconds, want};
 
 use super::{assert_cause_is_shown, join, lone_host, promptly, running, status_with, with_binary};

@@ -1,7 +1,8 @@
 //! What a server has before warren comes: a firewall, Ansible, and users without sudo.
 
-use tests::rack::{Firewall, Server};
-use tests::{Lab, guide};
+use tests::Lab;
+use tests::checks::guide;
+use tests::machines::rack::{Firewall, Server};
 
 use super::{follow, footprint, join, lone_host, status_with, wait_until_healthy, with_binary};
 

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use serde_json::json;
-use tests::breakage::Breakage;
-use tests::rack::{Firewall, Server};
+use tests::machines::breakage::Breakage;
+use tests::machines::rack::{Firewall, Server};
 use tests::{Lab, Outcome, eventually, seconds, want};
 
 use super::{

@@ -1,7 +1,7 @@
 //! A host that returns after `warren down`.
 
-use tests::findings::repair_in_shell;
-use tests::rack::Server;
+use tests::checks::findings::repair_in_shell;
+use tests::machines::rack::Server;
 use tests::{Lab, eventually, seconds, want};
 
 use super::{lone_host, previous_release, status_with, wait_until_healthy, with_binary};

@@ -1,7 +1,7 @@
 //! What two stacks do to each other in one Traefik, and the advice for it.
 
 use serde_json::{Value, json};
-use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::{Lab, eventually, seconds, want};
 
 use super::two_stacks::{LOGINS, SiteRequest, TwoStacks, USERS, label_carrier, web_service};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use node::finding::Severity;
-use tests::findings::findings;
+use tests::checks::findings::findings;
 use tests::wait::pause;
 use tests::{Lab, eventually, seconds, want};
 

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use tests::docker::image_of;
-use tests::guide::steps;
-use tests::internet::{HomeSite, Internet};
-use tests::machine::Machine;
-use tests::topology::Nat;
+use tests::checks::guide::steps;
+use tests::machines::machine::Machine;
+use tests::programs::docker::image_of;
+use tests::underlay::internet::{HomeSite, Internet};
+use tests::underlay::topology::Nat;
 use tests::{Lab, eventually, process, seconds, want};
 
 use crate::install::quick_start::WRITABLE_CGROUPS;

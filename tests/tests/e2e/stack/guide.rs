@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use tests::catalog::stack_program;
-use tests::docker::image_of;
-use tests::guide::{self, steps};
-use tests::internet::Internet;
-use tests::rack::Server;
-use tests::topology::Nat;
+use tests::checks::guide::{self, steps};
+use tests::machines::rack::Server;
+use tests::programs::catalog::stack_program;
+use tests::programs::docker::image_of;
+use tests::underlay::internet::Internet;
+use tests::underlay::topology::Nat;
 use tests::{Lab, eventually, process, seconds, want};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/stack.md");

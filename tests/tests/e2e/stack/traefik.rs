@@ -1,9 +1,9 @@
 //! Traefik 2 and 3 on the catalog.
 
-use tests::catalog::{RoutedApp, Traefik};
-use tests::docker::IMAGE;
-use tests::podman::Podman;
-use tests::servers::ServerKind;
+use tests::programs::catalog::{RoutedApp, Traefik};
+use tests::programs::docker::IMAGE;
+use tests::programs::podman::Podman;
+use tests::programs::servers::ServerKind;
 use tests::{Lab, eventually, seconds, want};
 
 use crate::runtimes::shop::words;

@@ -6,9 +6,10 @@ use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 
 use serde_json::{Value, json};
-use tests::catalog::{Traefik, socket, stack_program};
-use tests::docker::{Docker, IMAGE};
-use tests::{Container, Host, Lab, Netns, eventually, http, lab, patience, seconds, want};
+use tests::clients::http;
+use tests::programs::catalog::{Traefik, socket, stack_program};
+use tests::programs::docker::{Docker, IMAGE};
+use tests::{Container, Host, Lab, Netns, eventually, lab, patience, seconds, want};
 
 use crate::runtimes::shop::{has_network, words};
 

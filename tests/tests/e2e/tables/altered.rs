@@ -1,6 +1,6 @@
 //! Programs in containers change warren's tables.
 
-use tests::findings::{findings, wait_for_finding};
+use tests::checks::findings::{findings, wait_for_finding};
 use tests::{Lab, eventually, seconds, want};
 
 use super::shop::{App, PORT, apply, assert_refused, region, stable};

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 
 use socket2::{Domain, Socket, Type};
-use tests::findings::break_and_undo;
-use tests::load::Load;
+use tests::checks::findings::break_and_undo;
 use tests::process::Background;
-use tests::servers::{RunningServer, ServerFiles, ServerKind, wait_until_listening};
+use tests::programs::servers::{RunningServer, ServerFiles, ServerKind, wait_until_listening};
 use tests::wait::pause;
+use tests::workloads::load::Load;
 use tests::{Container, Host, Lab, Outcome, eventually, patience, seconds, want};
 
 use super::shop::{App, PORT, prints, region, stable, warren};
@@ -310,7 +310,7 @@ fn a_drain_outlives_its_caller_until_it_is_undone() {
 
     let caller = UnixStream::connect(a.socket()).unwrap();
     caller.set_read_timeout(Some(patience(seconds(1)))).unwrap();
-    tests::http::ask(caller, "POST", "/v1/drain/old", "application/json", br#"{"draining":true}"#)
+    tests::clients::http::ask(caller, "POST", "/v1/drain/old", "application/json", br#"{"draining":true}"#)
         .unwrap_err();
     assert!(a.members().iter().all(|member| member["leaving"] == false));
     let new_metrics = new.container.netns().enter(|| TcpListener::bind("0.0.0.0:9100")).unwrap();

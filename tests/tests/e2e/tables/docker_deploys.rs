@@ -2,9 +2,9 @@
 
 use std::net::TcpListener;
 
-use tests::docker::IMAGE;
-use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
-use tests::servers::{ServerFiles, ServerKind};
+use tests::checks::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::programs::docker::IMAGE;
+use tests::programs::servers::{ServerFiles, ServerKind};
 use tests::{Lab, eventually, seconds, want};
 
 use super::deploys::load_through_nginx;

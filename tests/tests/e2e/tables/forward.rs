@@ -4,9 +4,9 @@ use std::io::Read as _;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
-use tests::load::{Backend, Load};
+use tests::clients::traffic::ask_tcp;
 use tests::process::{self, Background};
-use tests::traffic::ask_tcp;
+use tests::workloads::load::{Backend, Load};
 use tests::{Host, Lab, eventually, seconds, want};
 
 use super::shop::{App, PORT, prints, region, warren};

@@ -9,7 +9,7 @@ use gossip::quic::Quic;
 use gossip::record::{HostRecord, Record};
 use gossip::{Identity, JoinAttempt, Timings};
 use node::host::model::ItemFile;
-use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{run_repair, wait_for_finding, wait_for_no_finding};
 use tests::host::GOSSIP_PORT;
 use tests::{Host, Lab, eventually, seconds, want};
 use tokio::runtime::{Builder, Runtime};

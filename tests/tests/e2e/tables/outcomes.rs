@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::ops::RangeInclusive;
 use std::sync::mpsc::{Sender, TryRecvError, channel};
 
-use tests::findings::{break_and_undo, findings, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{break_and_undo, findings, wait_for_finding, wait_for_no_finding};
 use tests::wait::{paced, pause};
 use tests::{Host, Lab, eventually, seconds, want};
 

@@ -5,8 +5,8 @@ use std::net::{TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use tests::flow::Flow;
 use tests::wait::{clock, pause};
+use tests::workloads::flow::Flow;
 use tests::{Host, Lab, eventually, seconds, want};
 
 use super::shop::{App, PORT, apply, assert_refused, prints, region, stable, warren};

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use tests::traffic::Echo;
+use tests::clients::traffic::Echo;
 use tests::{Attached, Container, Host, Lab, Outcome, eventually, lab, seconds, want};
 
 pub const PORT: u16 = 3000;

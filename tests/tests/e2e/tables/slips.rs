@@ -1,6 +1,6 @@
 //! Rules that are valid, but probably not what their author meant.
 
-use tests::findings::{break_and_undo, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{break_and_undo, wait_for_finding, wait_for_no_finding};
 use tests::{Lab, seconds};
 
 use super::shop::{App, apply, assert_refused, prints, region, warren};
@@ -91,7 +91,7 @@ fn high_ports_that_are_allowed_and_reused_are_fixed_ports() {
     for port in ports.repeat(19) {
         peer.container.ask_tcp(node.attached.address, port).unwrap();
     }
-    tests::map::edge(a, "shop", ["peer", "node"], |edge| edge.connections == 40);
+    tests::checks::map::edge(a, "shop", ["peer", "node"], |edge| edge.connections == 40);
 
     warren(a, "network update shop --rules enforce").ok();
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 
-use tests::findings::break_and_undo;
-use tests::sniffer::Sniffer;
+use tests::checks::findings::break_and_undo;
+use tests::underlay::sniffer::Sniffer;
 use tests::wait::timed;
 use tests::{Lab, eventually, patience, seconds, want};
 
@@ -58,7 +58,7 @@ fn a_stable_address_spreads_connections_and_changes_no_other_name() {
             want(outcome.code == 0 && outcome.stdout.contains("leads to 2 containers"), outcome)
         });
     }
-    tests::map::edge(a, "shop", ["client", "api"], |edge| edge.connections > 0);
+    tests::checks::map::edge(a, "shop", ["client", "api"], |edge| edge.connections > 0);
 
     assert_eq!(warren(b, "drain two").ok().stdout, "two is drained on 2 of 2 hosts\n");
     assert!((0..20).all(|_| from.ask_tcp(api, PORT).unwrap() == "one"));

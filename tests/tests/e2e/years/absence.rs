@@ -1,8 +1,8 @@
 //! Wrong clocks and long absences, one at a time.
 
 use serde_json::json;
-use tests::calendar::DAY;
-use tests::findings::{break_and_undo, run_repair, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{break_and_undo, run_repair, wait_for_finding, wait_for_no_finding};
+use tests::faults::calendar::DAY;
 use tests::{Lab, eventually, seconds, want};
 
 use super::faults::{Event, STILL_OURS, WrongClock};

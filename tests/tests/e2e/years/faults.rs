@@ -1,7 +1,7 @@
 //! What happens to a region in a year. Each event ends with a region that is whole again.
 
-use tests::calendar::DAY;
-use tests::findings::wait_for_finding;
+use tests::checks::findings::wait_for_finding;
+use tests::faults::calendar::DAY;
 use tests::{eventually, seconds, want};
 
 use super::region::{HOME, Region, checked_findings, get};

@@ -4,8 +4,8 @@ use std::fs;
 
 use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, Toggle};
 use serde_json::json;
-use tests::calendar::{Calendar, DAY};
-use tests::findings::{break_and_repair, break_and_undo, findings, run_repair, wait_for_finding};
+use tests::checks::findings::{break_and_repair, break_and_undo, findings, run_repair, wait_for_finding};
+use tests::faults::calendar::{Calendar, DAY};
 use tests::wait::pause;
 use tests::{Host, Lab, eventually, lab, seconds, want};
 

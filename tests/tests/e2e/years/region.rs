@@ -5,11 +5,11 @@ use std::fs;
 
 use node::finding::{Finding, Severity};
 use serde_json::{Value, json};
-use tests::calendar::{Calendar, DAY};
-use tests::findings::{findings, run_repair};
-use tests::internet::{HomeSite, Internet};
-use tests::topology::Nat;
-use tests::traffic::Echo;
+use tests::checks::findings::{findings, run_repair};
+use tests::clients::traffic::Echo;
+use tests::faults::calendar::{Calendar, DAY};
+use tests::underlay::internet::{HomeSite, Internet};
+use tests::underlay::topology::Nat;
 use tests::wait::clock;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 

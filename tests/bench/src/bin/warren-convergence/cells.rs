@@ -6,7 +6,7 @@ use std::process;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::tests::cost::{cpu_s, resident_mb};
+use ::tests::checks::cost::{cpu_s, resident_mb};
 use anyhow::{Context as _, ensure};
 use gossip::id::{HostId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord, Record};

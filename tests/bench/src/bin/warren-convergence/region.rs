@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use serde_json::{Value, json};
 use simulation::cluster::gossip_interval;
-use tests::cost::{cpu_s, resident_mb};
+use tests::checks::cost::{cpu_s, resident_mb};
 use tokio::time::{Instant, sleep};
 
 use super::gossip_cluster::{GossipCluster, GossipInstance, Settings, member, member_id, network};

@@ -6,8 +6,8 @@ use std::{fs, io};
 
 use netplumb::traffic::Capture;
 use socket2::{SockFilter, Socket};
+use tests::checks::map::wait_observed;
 use tests::ids::PN;
-use tests::map::wait_observed;
 use tests::wait::pause;
 use tests::{Attached, Container, Host, eventually, seconds, want};
 

@@ -1,8 +1,8 @@
 //! The demo's steps for stable addresses, rules and `expose`. They have networks of their own.
 
 use rustix::process::{Pid, Signal, kill_process};
-use tests::load::{Backend, Load};
 use tests::wait::{eventually, pause, seconds, want};
+use tests::workloads::load::{Backend, Load};
 
 use super::{Region, Workload, connects, lookup, start_container, typed};
 use crate::host::DemoHost;

@@ -7,8 +7,8 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use tests::ids::{AP, PN, PN2, PN3};
-use tests::internet::wait_for_path;
-use tests::topology::deny_by_default;
+use tests::underlay::internet::wait_for_path;
+use tests::underlay::topology::deny_by_default;
 use tests::{Container, Host, Lab, Outcome, eventually, process, seconds, want};
 
 pub const ALLOCATION: &str = "7cd08c6c-86c8-0bfa-f7ca-338466447711";

@@ -1,7 +1,7 @@
 //! Hosts that come and go in a region with a host of an earlier release.
 
-use tests::calendar::{Calendar, DAY};
-use tests::findings::break_and_repair;
+use tests::checks::findings::break_and_repair;
+use tests::faults::calendar::{Calendar, DAY};
 use tests::{Lab, eventually, lab, seconds, want};
 
 use super::from::Release;

@@ -1,7 +1,7 @@
 //! Deploys in a region that has hosts of an earlier release.
 
-use tests::findings::wait_for_finding;
-use tests::servers::{ServerFiles, ServerKind};
+use tests::checks::findings::wait_for_finding;
+use tests::programs::servers::{ServerFiles, ServerKind};
 use tests::{Lab, eventually, lab, seconds, want};
 
 use super::Release;

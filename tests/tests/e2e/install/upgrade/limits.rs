@@ -1,6 +1,6 @@
 //! An agent from before limits meets a limited host.
 
-use tests::findings::{wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::{Lab, lab, process, seconds};
 
 use super::{Member, Release};

@@ -1,9 +1,10 @@
 //! Links between old and new agents, directly and through a relay of either release.
 
-use tests::internet::{Internet, wait_for_path};
-use tests::machine::{Init, Machine, WARREN};
-use tests::topology::Nat;
-use tests::{Lab, bulk, lab, process, seconds};
+use tests::machines::machine::{Init, Machine, WARREN};
+use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::topology::Nat;
+use tests::workloads::bulk;
+use tests::{Lab, lab, process, seconds};
 
 use super::Release;
 use crate::region::web::Web;

@@ -1,8 +1,8 @@
 //! The catalog, internal networks, exposed services and invitations beside an older host.
 
-use tests::catalog::CatalogClient;
-use tests::docker::Docker;
-use tests::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{run_repair, wait_for_finding, wait_for_no_finding};
+use tests::programs::catalog::CatalogClient;
+use tests::programs::docker::Docker;
 use tests::{Lab, lab, process, seconds};
 
 use super::Release;

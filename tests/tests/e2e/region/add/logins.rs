@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::Stdio;
 
-use tests::machine::Machine;
+use tests::machines::machine::Machine;
 use tests::{Lab, eventually, process, seconds, want};
 
 use super::{adds, in_a_lan};

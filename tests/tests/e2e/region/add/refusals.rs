@@ -1,6 +1,6 @@
 //! What stops `warren hosts add`. Each case leaves the machine as it was.
 
-use tests::machine::WARREN;
+use tests::machines::machine::WARREN;
 use tests::{Lab, eventually, seconds, want};
 
 use super::{adds, in_a_lan};

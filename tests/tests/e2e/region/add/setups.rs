@@ -1,8 +1,8 @@
 //! `warren hosts add` without an option, in the set-ups of `docs/guides/anywhere.md`.
 
-use tests::guide::{Step, steps};
-use tests::machine::{Init, Machine};
-use tests::topology::{Nat, Switch, block, deny_by_default, router};
+use tests::checks::guide::{Step, steps};
+use tests::machines::machine::{Init, Machine};
+use tests::underlay::topology::{Nat, Switch, block, deny_by_default, router};
 use tests::{Lab, Netns, eventually, seconds, want};
 
 use super::{adds, bare, machines};

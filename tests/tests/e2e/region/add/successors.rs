@@ -1,7 +1,7 @@
 //! New machines in the place of lost ones.
 
 use serde_json::json;
-use tests::machine::{Init, Machine};
+use tests::machines::machine::{Init, Machine};
 use tests::{Lab, eventually, seconds, want};
 
 use super::{adds, bare, in_a_lan};

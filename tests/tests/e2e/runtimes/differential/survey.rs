@@ -8,8 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpStream};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::Value;
-use tests::docker::Docker;
-use tests::{Netns, dns, patience, seconds};
+use tests::clients::dns;
+use tests::programs::docker::Docker;
+use tests::{Netns, patience, seconds};
 
 /// The port on which each container replies with the name of its network namespace.
 pub const PORT: u16 = 7;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tests::docker::{Docker, containerd_store, image_of};
+use tests::programs::docker::{Docker, containerd_store, image_of};
 use tests::{Host, Lab, Outcome, eventually, patience, seconds, want};
 
 use super::compare;

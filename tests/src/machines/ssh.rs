@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::machine::Machine;
+use crate::machines::machine::Machine;
 use crate::process;
 
 /// Lets root on `client` log in to `server`: as root, and as `pi`, who may use sudo without a password.

@@ -1,6 +1,6 @@
 //! Ways in which an installation on a [`Server`] breaks, so that its agent cannot start.
 
-use crate::rack::{INSTALLED, Server};
+use crate::machines::rack::{INSTALLED, Server};
 
 /// A binary that works while the installation is broken.
 pub const SPARE: &str = "/root/warren";

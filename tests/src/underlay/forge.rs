@@ -7,7 +7,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::host::Host;
 use crate::netns::Netns;
-use crate::sniffer::link_address;
+use crate::underlay::sniffer::link_address;
 
 /// Looks up a network's VNI on a host.
 #[track_caller]

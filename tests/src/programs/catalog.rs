@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::docker::Docker;
-use crate::http::{self, Response};
-use crate::load::Load;
+use crate::clients::http::{self, Response};
 use crate::process::Background;
-use crate::servers::{ServerFiles, ServerKind};
+use crate::programs::docker::Docker;
+use crate::programs::servers::{ServerFiles, ServerKind};
+use crate::workloads::load::Load;
 use crate::{Container, Host, Lab, Netns, eventually, lab, patience, seconds, want};
 
 /// The catalog's socket on a host.

@@ -7,9 +7,9 @@ use std::{fs, io};
 
 use rustix::process::Signal;
 
-use crate::docker::{Docker, image_of};
 use crate::netns::Netns;
 use crate::process::{self, Background};
+use crate::programs::docker::{Docker, image_of};
 
 /// The port of every server.
 pub const PORT: u16 = 3000;

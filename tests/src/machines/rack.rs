@@ -12,11 +12,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::cli::Outcome;
-use crate::internet::HomeSite;
 use crate::lab::Lab;
+use crate::machines::nspawn::{self, Nspawn};
 use crate::netns::Netns;
-use crate::nspawn::{self, Nspawn};
 use crate::process::{self, Place};
+use crate::underlay::internet::HomeSite;
 use crate::wait::{clock, eventually, patience, seconds, want};
 
 /// Where [`Server::install`] puts the binary.
@@ -66,7 +66,7 @@ impl Server {
     /// Boots a new server, whose Docker has the image `web`.
     #[track_caller]
     pub fn rent(lab: &Lab, number: u8, firewall: Option<Firewall>) -> Server {
-        crate::docker::CGROUPS.require();
+        crate::programs::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter"]);
         let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
         nspawn::mount_root(Path::new(shared_root()), &dir);

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = seconds(900);
 /// The longest expected stall of a flow: TCP's maximum retransmission timeout (TCP_RTO_MAX), plus a margin.
 pub const PAUSE: Duration = seconds(130);
 
-/// Sends blocks to an [`crate::traffic::Echo`] over one connection until it is stopped.
+/// Sends blocks to an [`crate::clients::traffic::Echo`] over one connection until it is stopped.
 pub struct Flow {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicUsize>,

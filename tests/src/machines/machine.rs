@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::cli::{Attached, Outcome};
 use crate::host::cable;
 use crate::lab::Lab;
+use crate::machines::nspawn::{self, Nspawn};
 use crate::netns::Netns;
-use crate::nspawn::{self, Nspawn};
 use crate::process::{self, Place};
 use crate::wait::{eventually, seconds, want};
 
@@ -75,7 +75,7 @@ impl Machine {
         binds: &[(&Path, &str)],
     ) -> Machine {
         crate::rights::NAMESPACES.require();
-        crate::docker::CGROUPS.require();
+        crate::programs::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter", "ip", "curl"]);
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);

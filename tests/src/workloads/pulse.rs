@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::clients::traffic::enlarge_receive_buffer;
 use crate::netns::Netns;
-use crate::traffic::enlarge_receive_buffer;
 use crate::wait::{clock, paced, patience, seconds};
 
 /// The default interval between datagrams.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::host::{Host, cable};
 use crate::lab::Lab;
-use crate::line::{Line, LineShape};
 use crate::netns::Netns;
-use crate::topology::{Nat, Switch, block, router};
+use crate::underlay::line::{Line, LineShape};
+use crate::underlay::topology::{Nat, Switch, block, router};
 use crate::wait::{eventually, want};
 
 /// One router that stands for all between the sites.

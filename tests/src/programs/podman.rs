@@ -9,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::cli::Outcome;
-use crate::docker::{IMAGE, image};
 use crate::host::Host;
 use crate::netns::Netns;
 use crate::process;
+use crate::programs::docker::{IMAGE, image};
 use crate::wait::{eventually, seconds, want};
 
 /// Podman on a host. Dropping it removes its containers.
@@ -37,7 +37,7 @@ impl Podman {
     /// Sets up Podman with warren's OCI hook and the test image.
     #[track_caller]
     pub fn new(host: &Host) -> Podman {
-        crate::docker::CGROUPS.require();
+        crate::programs::docker::CGROUPS.require();
         process::need(&["podman", "runc", "conmon"]);
         let (dir, devices) = (host.dir().join("podman"), host.dir().join("cdi"));
         let podman = Podman { netns: host.netns().clone(), dir, agent: host.socket(), devices };
@@ -56,7 +56,7 @@ impl Podman {
         fs::write(self.dir.join("containers.conf"), format!("{limits}{network}"))?;
         fs::create_dir_all(&plugins)?;
         symlink(process::warren(), plugins.join("warren"))?;
-        let mut hook: Value = serde_json::from_str(include_str!("../../node/dist/hooks.d/warren.json"))?;
+        let mut hook: Value = serde_json::from_str(include_str!("../../../node/dist/hooks.d/warren.json"))?;
         let socket = host.socket().display().to_string();
         hook["hook"] = json!({ "path": process::warren(), "args": ["warren", "--socket", socket, "hook"] });
         fs::write(self.dir.join("hooks.d/warren.json"), hook.to_string())

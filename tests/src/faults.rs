@@ -1,0 +1,5 @@
+//! Things that go wrong on purpose.
+
+pub mod calendar;
+pub mod chaos;
+pub mod sabotage;

@@ -1,0 +1,8 @@
+//! Whole machines with an init system, for what `warren up`, a boot or a package does.
+
+pub mod breakage;
+pub mod machine;
+mod nspawn;
+pub mod rack;
+pub mod ssh;
+pub mod stock;
