@@ -15,15 +15,15 @@ mod snapshot;
 mod unapplied;
 
 pub use confirmations::Confirmations;
-pub(crate) use confirmations::{
+pub use confirmations::{
     TIMEOUT as CONFIRMATION_TIMEOUT, ask_hosts, ask_network, confirm_change, hosts_of, old_hosts,
     wait_for_change,
 };
-pub(crate) use event_loop::{RunningLoop, TICK, interval};
-pub(crate) use findings::{FindingSlot, Findings};
+pub use event_loop::{RunningLoop, TICK, interval};
+pub use findings::{FindingSlot, Findings};
 pub use handle::Handle;
-pub(crate) use handle::{kernel_timeout, lost_at_restart, stopping};
+pub use handle::{kernel_timeout, lost_at_restart, stopping};
 pub use persist::JournalStatus;
-pub(crate) use requests::{HostRequest, Registry, Responder};
+pub use requests::{HostRequest, Registry, Responder};
 pub use snapshot::AgentState;
-pub(crate) use unapplied::core_findings;
+pub use unapplied::core_findings;

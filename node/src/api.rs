@@ -8,8 +8,9 @@ mod openapi;
 mod page;
 mod problem;
 mod public;
-#[cfg(test)]
-pub(crate) mod reference;
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used)]
+pub mod reference;
 mod routes;
 pub(crate) mod runtime_networks;
 pub(crate) mod v1;
@@ -31,7 +32,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-pub(crate) use routes::describe;
+pub use routes::describe;
 pub use runtime_networks::RuntimeNetworks;
 pub use v1::confirmed::Confirmed;
 pub use v1::diagnose::{HostDiagnosis, PingReply, RemoteHost};
@@ -135,13 +136,13 @@ impl Api {
 }
 
 /// A listener that this process inherited.
-pub(crate) fn adopt(socket: std::os::unix::net::UnixListener) -> anyhow::Result<UnixListener> {
+pub fn adopt(socket: std::os::unix::net::UnixListener) -> anyhow::Result<UnixListener> {
     socket.set_nonblocking(true)?;
     Ok(UnixListener::from_std(socket)?)
 }
 
 /// A listener at `path` that only root can connect to. Replaces the socket of an agent that was killed.
-pub(crate) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
+pub fn bind(path: &Path) -> anyhow::Result<UnixListener> {
     // Removing the socket is safe: the run directory is locked, so no other agent is using it.
     gone(std::fs::remove_file(path)).with_context(|| format!("cannot replace {}", path.display()))?;
     let listener =

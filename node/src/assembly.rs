@@ -3,8 +3,9 @@
 mod features;
 #[cfg(test)]
 mod finding_tests;
-#[cfg(test)]
-pub(crate) mod fixtures;
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used)]
+pub mod fixtures;
 mod host_facts;
 #[cfg(test)]
 mod joining_tests;

@@ -9,10 +9,10 @@
 //! | the socket and Docker's protocol | `docker_api` |
 //! | the step of a drain that waits for proxies | `proxies` |
 
-pub(crate) mod description;
+pub mod description;
 mod docker_api;
 mod documents;
-pub(crate) mod exposed;
+pub mod exposed;
 mod fetch;
 mod filters;
 mod findings;
@@ -20,12 +20,12 @@ mod listing;
 mod local;
 mod proxies;
 mod readers;
-pub(crate) mod report;
+pub mod report;
 mod shared;
 mod sources;
 #[cfg(test)]
 mod tests;
-pub(crate) mod traefik;
+pub mod traefik;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ use std::{fs, io};
 
 use netplumb::engine::EngineClient;
 
-pub(crate) use self::local::{LocalCatalog, LocalContainer, NamespaceOwner};
+pub(crate) use self::local::LocalCatalog;
+pub use self::local::{LocalContainer, NamespaceOwner};
 pub(crate) use self::proxies::wait_for_proxies;
 pub(crate) use self::readers::reading_hosts;
 pub(crate) use self::shared::Catalog;
@@ -59,7 +60,7 @@ pub(crate) fn start(handle: &Handle, registry: &mut Registry, config: &Config) -
 }
 
 /// Opens the socket. Returns the task that serves it and keeps the listing current.
-pub(crate) fn serve(catalog: Arc<Catalog>, engine: Arc<EngineClient>) -> impl Future<Output = ()> {
+pub fn serve(catalog: Arc<Catalog>, engine: Arc<EngineClient>) -> impl Future<Output = ()> {
     let fetcher = fetch::LabelFetcher::restore(catalog.clone());
     let server = docker_api::serve(catalog.clone(), engine);
     async move {
@@ -68,7 +69,7 @@ pub(crate) fn serve(catalog: Arc<Catalog>, engine: Arc<EngineClient>) -> impl Fu
 }
 
 /// Removes the catalog's files. The directory stays if a reader has mounted it: a new one would be invisible to that reader.
-pub(crate) fn remove_files(run_dir: &Path) -> io::Result<()> {
+pub fn remove_files(run_dir: &Path) -> io::Result<()> {
     let socket = docker_api::socket_path(run_dir);
     gone(fs::remove_file(run_dir.join(fetch::SAVED_FILE)))?;
     docker_api::remove_socket(&socket)?;

@@ -1,14 +1,14 @@
 //! This host's certificate, and the key with which the host issues certificates. Both are stored in files that may be
 //! replaced while the agent runs.
 
-pub(crate) mod ca_files;
-pub(crate) mod clocks;
+pub mod ca_files;
+pub mod clocks;
 mod expiry;
 mod findings;
-pub(crate) mod holders;
-pub(crate) mod invitations;
+pub mod holders;
+pub mod invitations;
 mod issuer;
-pub(crate) mod limits;
+pub mod limits;
 mod names;
 mod readmission;
 mod renewal;
@@ -289,7 +289,7 @@ impl Certificates {
 
     /// Reports what is wrong with the region's certificates, and lets readmitted hosts in. `counters` are those of the
     /// transport.
-    pub(crate) fn watch(&self, handle: &Handle, registry: &mut Registry, counters: Arc<gossip::Counters>) {
+    pub fn watch(&self, handle: &Handle, registry: &mut Registry, counters: Arc<gossip::Counters>) {
         registry.spawn(readmission::ask_issuers(handle.clone(), self.identity.clone(), counters.clone()));
 
         let certificates = self.clone();

@@ -4,8 +4,9 @@ mod catalog;
 mod file;
 mod lists;
 mod orchestrators;
-#[cfg(test)]
-pub(crate) mod reference;
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used)]
+pub mod reference;
 mod relay;
 mod sources;
 
@@ -18,7 +19,7 @@ use gossip::text_file;
 
 pub use self::catalog::CatalogSettings;
 use self::file::ConfigFile;
-pub(crate) use self::lists::seed;
+pub use self::lists::seed;
 pub use self::orchestrators::{Kubernetes, NamespaceGrant, Nomad};
 pub use self::relay::Relay;
 use crate::error::Error;
@@ -32,7 +33,7 @@ pub const DEFAULT_SOCKET: &str = "/run/warren/warren.sock";
 /// The default UDP port for VXLAN (RFC 7348).
 pub const DEFAULT_VXLAN_PORT: u16 = 4789;
 /// The default UDP port for gossip.
-pub(crate) const GOSSIP_PORT: u16 = 7946;
+pub const GOSSIP_PORT: u16 = 7946;
 /// The default path of the engine's socket.
 pub const DEFAULT_ENGINE_SOCKET: &str = "/run/warren/engine.sock";
 
@@ -99,7 +100,7 @@ pub struct Config {
     /// Values derived from the other settings; the file cannot set them.
     pub thresholds: Thresholds,
     /// The file that was loaded, and its settings at that time.
-    pub(crate) loaded: Option<(PathBuf, toml::Table)>,
+    pub loaded: Option<(PathBuf, toml::Table)>,
 }
 
 /// Finds the underlay address of a host that has none configured, given the state directory and the seeds.

@@ -14,11 +14,11 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 /// How long the head of a request may take to arrive, and how long a connection may be idle.
-pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many connections a caller may have at a time, and what happens to the next one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Limit {
+pub enum Limit {
     /// A new connection replaces the oldest. For listeners that anybody can connect to: responses are quick, so the
     /// oldest connection is most likely idle.
     CloseOldest(usize),
@@ -41,7 +41,7 @@ struct CallerConnections {
 }
 
 /// Serves `routes` on a listener whose callers all count as one. Never returns.
-pub(crate) async fn serve(listener: impl Listener, routes: Router, limit: Limit) -> Infallible {
+pub async fn serve(listener: impl Listener, routes: Router, limit: Limit) -> Infallible {
     serve_callers(listener, limit, move |_| {
         Some(HttpCaller { key: None, routes: routes.clone(), buffer_bytes_max: None })
     })

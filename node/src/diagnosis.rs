@@ -3,4 +3,5 @@
 mod answers;
 pub mod explain;
 
-pub(crate) use answers::{ListDrift, ListFindings, start};
+pub(crate) use answers::start;
+pub use answers::{ListDrift, ListFindings};

@@ -61,7 +61,7 @@ impl Display for Severity {
 
 /// What a problem affects. Problems are listed in this order, so that a cause comes before its effects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Impact {
+pub enum Impact {
     /// Hosts refuse each other, and so look dead or firewalled.
     Trust,
     /// This host is not ready.
@@ -96,7 +96,7 @@ enum SilenceRole {
 
 impl Finding {
     /// A finding that needs attention. A `fix` that starts with a capital is a sentence of its own.
-    pub(crate) fn warning(
+    pub fn warning(
         code: &'static str,
         subject: impl Display,
         what: impl Display,
@@ -118,7 +118,7 @@ impl Finding {
     }
 
     /// Like [`warning`](Self::warning), for something that is broken.
-    pub(crate) fn problem(
+    pub fn problem(
         code: &'static str,
         impact: Impact,
         subject: impl Display,
@@ -129,7 +129,7 @@ impl Finding {
     }
 
     /// Adds the command that the fix quotes. It must have no placeholder.
-    pub(crate) fn repaired_by(self, host: impl Display, command: impl Display) -> Finding {
+    pub fn repaired_by(self, host: impl Display, command: impl Display) -> Finding {
         let command = command.to_string();
         debug_assert!(self.fix.contains(&format!("`{command}`")), "{} does not print `{command}`", self.code);
 
@@ -138,7 +138,7 @@ impl Finding {
     }
 
     /// Says what a person has to confirm before running that command.
-    pub(crate) fn only_if(mut self, condition: impl Display) -> Finding {
+    pub fn only_if(mut self, condition: impl Display) -> Finding {
         if let Some(repair) = &mut self.repair {
             repair.only_if = Some(condition.to_string());
         }
@@ -146,33 +146,33 @@ impl Finding {
     }
 
     /// Puts a semicolon before the fix in the message.
-    pub(crate) fn with_semicolon(self) -> Finding {
+    pub fn with_semicolon(self) -> Finding {
         Finding { message: format!("{}; {}", self.what, self.fix), ..self }
     }
 
     /// Leaves a general fix out of the message, for a text from elsewhere that may end with advice of its own.
-    pub(crate) fn without_fix_in_message(self) -> Finding {
+    pub fn without_fix_in_message(self) -> Finding {
         Finding { message: self.what.clone(), ..self }
     }
 
     /// Marks the reason why no other host responds.
-    pub(crate) fn explains_silence(self) -> Finding {
+    pub fn explains_silence(self) -> Finding {
         Finding { silence: Some(SilenceRole::Cause), ..self }
     }
 
     /// Marks the reason why these hosts do not respond.
-    pub(crate) fn explains_silence_of(self, hosts: impl IntoIterator<Item: Display>) -> Finding {
+    pub fn explains_silence_of(self, hosts: impl IntoIterator<Item: Display>) -> Finding {
         let hosts = hosts.into_iter().map(|host| host.to_string()).collect();
         Finding { silence: Some(SilenceRole::CauseFor(hosts)), ..self }
     }
 
     /// Marks a finding that only guesses why other hosts do not respond. It is left out if another one knows.
-    pub(crate) fn follows_from_silence(self) -> Finding {
+    pub fn follows_from_silence(self) -> Finding {
         Finding { silence: Some(SilenceRole::Symptom), ..self }
     }
 
     /// Like [`follows_from_silence`](Self::follows_from_silence), but any other finding about its subject replaces it too.
-    pub(crate) fn only_as_fallback(self) -> Finding {
+    pub fn only_as_fallback(self) -> Finding {
         Finding { silence: Some(SilenceRole::Fallback), ..self }
     }
 
@@ -182,7 +182,7 @@ impl Finding {
 }
 
 /// Puts the most important findings first, and drops the symptoms of a known cause.
-pub(crate) fn ranked(mut findings: Vec<Finding>) -> Vec<Finding> {
+pub fn ranked(mut findings: Vec<Finding>) -> Vec<Finding> {
     if findings.iter().any(|finding| finding.silence == Some(SilenceRole::Cause)) {
         findings.retain(|finding| !finding.is_symptom());
     }

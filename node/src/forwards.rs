@@ -1,13 +1,13 @@
 //! `warren forward` and `warren expose`. Each forward is a process, which runs the `relay`. The agent keeps the stored ones
 //! running, and follows all of them.
 
-pub(crate) mod guards;
+pub mod guards;
 mod launch;
 mod namesakes;
-pub(crate) mod probe;
-pub(crate) mod relay;
+pub mod probe;
+pub mod relay;
 mod report;
-pub(crate) mod status;
+pub mod status;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ use crate::networks::records::is_removed;
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// The forwards of this host.
-pub(crate) struct Forwards {
+pub struct Forwards {
     handle: Handle,
     run_dir: PathBuf,
     socket: PathBuf,
@@ -76,7 +76,7 @@ impl Forwards {
     }
 
     /// Never returns.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         tokio::join!(self.keep_running(), self.follow_processes());
     }
 
@@ -113,7 +113,7 @@ impl Forwards {
     }
 
     /// The forwards that are stored or running.
-    pub(crate) fn rows(&self) -> Vec<ForwardRow> {
+    pub fn rows(&self) -> Vec<ForwardRow> {
         let mut rows = BTreeMap::new();
         for (id, forward) in self.stored().iter() {
             let error = self.failures.lock().get(id).map(|failure| failure.error.one_line());
@@ -128,7 +128,7 @@ impl Forwards {
     }
 
     /// Starts a forward, and stores it if that works.
-    pub(crate) async fn add(self: Arc<Self>, forward: Forward) -> Result<StartedForward, Error> {
+    pub async fn add(self: Arc<Self>, forward: Forward) -> Result<StartedForward, Error> {
         exposed::check_labels(&forward)?;
         let _turn = self.turn.lock().await;
         let id = forward.id();
@@ -158,7 +158,7 @@ impl Forwards {
     }
 
     /// Ends a forward, whether it is stored or not.
-    pub(crate) async fn remove(self: Arc<Self>, id: String) -> Result<(), Error> {
+    pub async fn remove(self: Arc<Self>, id: String) -> Result<(), Error> {
         let _turn = self.turn.lock().await;
         let stored = self.stored().get(&id).cloned();
         let file = StatusFile::all(&self.run_dir).remove(&id);
@@ -179,7 +179,7 @@ impl Forwards {
     }
 
     /// Replaces the process of a stored forward with one of the agent's version.
-    pub(crate) async fn replace_process(self: Arc<Self>, id: String) -> Result<StartedForward, Error> {
+    pub async fn replace_process(self: Arc<Self>, id: String) -> Result<StartedForward, Error> {
         let _turn = self.turn.lock().await;
         let Some(forward) = self.stored().get(&id).cloned() else {
             return Err(Error::not_found(format!("this host has no stored forward {id}"))

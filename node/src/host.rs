@@ -9,7 +9,7 @@ mod desired_kernel;
 mod event;
 mod event_log;
 mod facts;
-pub(crate) mod limit;
+pub mod limit;
 pub mod model;
 pub mod policy;
 pub mod projection;
@@ -26,10 +26,10 @@ use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
 pub use desired_kernel::KernelStatus;
-pub(crate) use desired_kernel::Target;
-pub(crate) use event::rfc3339;
+pub use desired_kernel::Target;
+pub use event::rfc3339;
 pub use event::{Event, EventKind};
-pub(crate) use event_log::EventLog;
+pub use event_log::EventLog;
 pub use facts::HostFacts;
 
 use self::allocation::Resources;
@@ -44,57 +44,57 @@ use crate::error::Error;
 use crate::metrics::Metrics;
 
 /// What one host knows and intends. Change its inputs through the setters, which schedule an update.
-pub(crate) struct HostState {
+pub struct HostState {
     /// The time of the current change.
-    pub(crate) now: Instant,
+    pub now: Instant,
     /// This host as others see it.
-    pub(crate) here: LocalHost,
-    pub(crate) settings: Settings,
+    pub here: LocalHost,
+    pub settings: Settings,
     /// The latest reading of this host's underlay, clock and certificate.
-    pub(crate) facts: HostFacts,
-    pub(crate) standing: Standing,
-    pub(crate) clock: ClockStanding,
+    pub facts: HostFacts,
+    pub standing: Standing,
+    pub clock: ClockStanding,
     /// What the wall clock showed at the last comparison, in seconds since 1970.
-    pub(crate) clock_compared_s: i64,
+    pub clock_compared_s: i64,
     /// This host's members and networks. All other state about them is derived from the journal.
-    pub(crate) journal: Arc<Journal>,
+    pub journal: Arc<Journal>,
     /// The region's records as gossip has merged them.
-    pub(crate) gossiped: Arc<View>,
+    pub gossiped: Arc<View>,
     /// The same, with this host's current records instead of the published ones, and without late claims.
-    pub(crate) view: Arc<View>,
-    pub(crate) resources: Resources,
-    pub(crate) conflicts: Conflicts,
-    pub(crate) desired: DesiredKernel,
-    pub(crate) kernel: Arc<KernelStatus>,
-    pub(crate) rules: RuleSync,
+    pub view: Arc<View>,
+    pub resources: Resources,
+    pub conflicts: Conflicts,
+    pub desired: DesiredKernel,
+    pub kernel: Arc<KernelStatus>,
+    pub rules: RuleSync,
     /// The ranges that this host asks new networks to avoid.
     reserved: Vec<Ipv4Net>,
     /// Until when peers that the view lacks are removed even if the view is incomplete.
     distrust_until: Option<Instant>,
-    pub(crate) events: EventLog,
-    pub(crate) metrics: Arc<Metrics>,
+    pub events: EventLog,
+    pub metrics: Arc<Metrics>,
     own: OwnRecords,
     /// Whether an input has changed since the last update.
     is_outdated: bool,
 }
 
 /// Settings that are fixed while the agent runs.
-pub(crate) struct Settings {
-    pub(crate) timings: gossip::Timings,
+pub struct Settings {
+    pub timings: gossip::Timings,
     /// How long a released address is withheld from reuse.
-    pub(crate) cool_down: Duration,
-    pub(crate) boot_id: String,
+    pub cool_down: Duration,
+    pub boot_id: String,
     /// The address at which other hosts reach this agent.
-    pub(crate) advertise: SocketAddr,
+    pub advertise: SocketAddr,
     /// The tunnel endpoint that other hosts send to.
-    pub(crate) vtep: SocketAddr,
-    pub(crate) relay: Relay,
-    pub(crate) is_ephemeral: bool,
+    pub vtep: SocketAddr,
+    pub relay: Relay,
+    pub is_ephemeral: bool,
 }
 
 /// Whether this host is in its region.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Standing {
+pub enum Standing {
     /// Not yet, for this reason.
     Joining(String),
     Joined,
@@ -107,7 +107,7 @@ pub(crate) enum Standing {
 
 /// What other hosts say about this host's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClockStanding {
+pub enum ClockStanding {
     /// None has answered lately.
     Unknown,
     /// Most agree with it, or the region has none to ask and NTP has had its time. Only then is anything dropped for its age.
@@ -117,7 +117,7 @@ pub(crate) enum ClockStanding {
 }
 
 impl HostState {
-    pub(crate) fn new(
+    pub fn new(
         (here, settings, facts): (LocalHost, Settings, HostFacts),
         (journal, saved_view, events): (Journal, View, EventLog),
         metrics: Arc<Metrics>,
@@ -149,21 +149,21 @@ impl HostState {
     }
 
     /// Returns the journal for modification. Existing snapshots do not change.
-    pub(crate) fn journal_mut(&mut self) -> &mut Journal {
+    pub fn journal_mut(&mut self) -> &mut Journal {
         self.is_outdated = true;
         Arc::make_mut(&mut self.journal)
     }
 
     /// Replaces the entry of a live member.
-    pub(crate) fn change_entry(&mut self, entry: Entry) {
+    pub fn change_entry(&mut self, entry: Entry) {
         self.journal_mut().change(&entry.member, |e| *e = entry.clone());
     }
 
-    pub(crate) fn set_gossiped(&mut self, view: Arc<View>) {
+    pub fn set_gossiped(&mut self, view: Arc<View>) {
         (self.gossiped, self.is_outdated) = (view, true);
     }
 
-    pub(crate) fn set_standing(&mut self, standing: Standing) {
+    pub fn set_standing(&mut self, standing: Standing) {
         if standing == Standing::Joined {
             self.resources.coordinators.set_published(self.now);
         }
@@ -171,33 +171,33 @@ impl HostState {
     }
 
     /// Removes the peers that the view lacks, because they may belong to a revoked host.
-    pub(crate) fn distrust_unknown_peers(&mut self) {
+    pub fn distrust_unknown_peers(&mut self) {
         /// Long enough for the reconciler to repeat a removal that has failed.
         const DISTRUST: Duration = Duration::from_secs(60);
         (self.distrust_until, self.is_outdated) = (Some(self.now + DISTRUST), true);
     }
 
-    pub(crate) fn set_clock(&mut self, clock: ClockStanding, compared_s: i64) {
+    pub fn set_clock(&mut self, clock: ClockStanding, compared_s: i64) {
         self.is_outdated |= self.clock != clock;
         self.clock = clock;
         self.clock_compared_s = compared_s;
     }
 
-    pub(crate) fn set_reserved(&mut self, reserved: Vec<Ipv4Net>) {
+    pub fn set_reserved(&mut self, reserved: Vec<Ipv4Net>) {
         self.is_outdated |= self.reserved != reserved;
         self.reserved = reserved;
     }
 
-    pub(crate) fn set_rule_sync(&mut self, sync: RuleSync) {
+    pub fn set_rule_sync(&mut self, sync: RuleSync) {
         (self.rules, self.is_outdated) = (sync, true);
     }
 
-    pub(crate) fn rule_standing(&self) -> RuleStanding {
+    pub fn rule_standing(&self) -> RuleStanding {
         self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, self.now)
     }
 
     /// Reports what has changed, and publishes a new underlay MTU.
-    pub(crate) fn set_facts(&mut self, facts: HostFacts) {
+    pub fn set_facts(&mut self, facts: HostFacts) {
         for change in facts.changes_since(&self.facts) {
             tracing::warn!("{change}");
             self.events.add(EventKind::HostChanged, change);
@@ -211,12 +211,12 @@ impl HostState {
         (self.facts, self.is_outdated) = (facts, true);
     }
 
-    pub(crate) fn is_joined(&self) -> bool {
+    pub fn is_joined(&self) -> bool {
         self.standing == Standing::Joined
     }
 
     /// Why this host is not in its region.
-    pub(crate) fn absence(&self) -> Option<String> {
+    pub fn absence(&self) -> Option<String> {
         match &self.standing {
             Standing::Joining(reason) => Some(reason.clone()),
             Standing::Joined => None,
@@ -225,12 +225,12 @@ impl HostState {
     }
 
     /// Why this host cannot allocate anything yet.
-    pub(crate) fn not_joined(&self) -> Option<String> {
+    pub fn not_joined(&self) -> Option<String> {
         self.absence().map(|reason| format!("this host has not joined the region: {reason}"))
     }
 
     /// Fails while another machine runs an agent with this host's name.
-    pub(crate) fn check_host_is_unique(&self) -> Result<(), Error> {
+    pub fn check_host_is_unique(&self) -> Result<(), Error> {
         let Some(other) = self.gossiped.duplicate_host else { return Ok(()) };
         let message = format!(
             "another machine at {other} also runs as host {}: this agent makes no changes",
@@ -240,28 +240,28 @@ impl HostState {
     }
 
     /// A member's IPv6 address, if its container and the region's MTU allow one.
-    pub(crate) fn ipv6_address(&self, network: NetworkId, address: Ipv4Addr, ipv6: bool) -> Option<Ipv6Addr> {
+    pub fn ipv6_address(&self, network: NetworkId, address: Ipv4Addr, ipv6: bool) -> Option<Ipv6Addr> {
         (ipv6 && self.desired.allows_ipv6()).then(|| projection::address6(network, address))
     }
 
     /// This host's own entry in the gossip view.
-    pub(crate) fn own_host(&self) -> Option<&Host> {
+    pub fn own_host(&self) -> Option<&Host> {
         self.gossiped.hosts.get(&self.here.host)
     }
 
     /// The other hosts whose agents respond.
-    pub(crate) fn live_hosts(&self) -> impl Iterator<Item = (&HostId, &Host)> {
+    pub fn live_hosts(&self) -> impl Iterator<Item = (&HostId, &Host)> {
         self.gossiped.hosts.iter().filter(|(host, h)| **host != self.here.host && h.liveness.is_up())
     }
 
     /// Those of them that can issue certificates.
-    pub(crate) fn live_issuers(&self) -> Vec<HostId> {
+    pub fn live_issuers(&self) -> Vec<HostId> {
         let issuers = self.live_hosts().filter(|(_, host)| host.records.host.issues);
         issuers.map(|(host, _)| host.clone()).collect()
     }
 
     /// Hosts that have removed themselves.
-    pub(crate) fn hosts_that_left(&self) -> impl Iterator<Item = &HostId> {
+    pub fn hosts_that_left(&self) -> impl Iterator<Item = &HostId> {
         let removed = self.gossiped.removed_hosts.iter();
         let left = removed.filter(|(host, last)| last.host.removed_hosts.contains_key(&host.node_id()));
         left.map(|(host, _)| host)

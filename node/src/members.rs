@@ -20,7 +20,7 @@ mod drain;
 mod endpoints;
 mod findings;
 mod keys;
-pub(crate) mod listeners;
+pub mod listeners;
 mod reallocate;
 mod recover;
 pub(crate) mod replicas;
@@ -43,11 +43,11 @@ use tokio::time::Instant;
 
 pub use confirm::Propagation;
 pub use drain::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
-pub(crate) use findings::ignored_option;
+pub use findings::ignored_option;
 pub use keys::KeyRotation;
-pub(crate) use reallocate::claim_ordinal;
+pub use reallocate::claim_ordinal;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
-pub(crate) use replicas::has_stable_address;
+pub use replicas::has_stable_address;
 
 use self::attaching::{BuildQueue, PendingAttaches};
 use self::listeners::Starts;
@@ -204,7 +204,7 @@ impl<K: Kernel> Members<K> {
 
     /// Publishes a member's release, without waiting for the disk. Its address then cools down before it is reused. Returns
     /// the revision of the desired kernel state that omits the member.
-    pub(crate) async fn release(&self, member: MemberId) -> Result<u64, Error> {
+    pub async fn release(&self, member: MemberId) -> Result<u64, Error> {
         let recovery = self.recovery.clone();
         let release = move |local: &mut HostState| {
             recovery.exclude(local, &member);

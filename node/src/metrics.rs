@@ -2,8 +2,8 @@
 //! sampled by `api::metrics` at each scrape.
 
 pub(crate) mod families;
-#[cfg(test)]
-pub(crate) mod reference;
+#[cfg(any(test, feature = "testing"))]
+pub mod reference;
 
 use std::collections::BTreeMap;
 use std::fmt;

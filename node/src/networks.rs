@@ -5,8 +5,8 @@ pub(crate) mod allocate;
 mod change;
 mod findings;
 mod heirs;
-pub(crate) mod records;
-pub(crate) mod subnets;
+pub mod records;
+pub mod subnets;
 
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;
@@ -102,7 +102,7 @@ async fn expire_removals(handle: Handle) -> Result<(), Error> {
 ///
 /// # Errors
 /// A container runtime uses the name for a network of its own, or `<name>.internal` is a well-known domain.
-pub(crate) fn check_network_name(name: &str) -> Result<(), Error> {
+pub fn check_network_name(name: &str) -> Result<(), Error> {
     let why = match name {
         "bridge" | "container" | "default" | "docker_gwbridge" | "host" | "ingress" | "none" | "ns"
         | "pasta" | "podman" | "slirp4netns" | "warren-private" => "Docker or Podman uses it".to_owned(),

@@ -3,18 +3,18 @@
 //! The [projection](crate::host::projection::LinkUse) chooses between VXLAN and a link. The
 //! [transport](gossip::quic::Links) chooses between a direct link and a relay.
 
-pub(crate) mod echoes;
-pub(crate) mod fault;
+pub mod echoes;
+pub mod fault;
 mod findings;
 mod narrow;
 mod offload;
 mod packets;
 pub mod plan;
-pub(crate) mod port_probe;
+pub mod port_probe;
 mod ports;
 mod probes;
 pub mod report;
-pub(crate) mod tcp;
+pub mod tcp;
 mod tunnels;
 
 use std::collections::BTreeMap;
@@ -32,8 +32,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-pub(crate) use findings::other_vxlan_port;
-pub(crate) use packets::carry_packets;
+pub use findings::other_vxlan_port;
+pub use packets::carry_packets;
 
 use self::plan::PlanSettings;
 use self::port_probe::PortProbe;
@@ -54,7 +54,7 @@ const CALLS_MAX: usize = 16;
 
 /// Describe your path to this host.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct DescribePath(pub(crate) HostId);
+pub struct DescribePath(pub(crate) HostId);
 
 impl HostRequest for DescribePath {
     const NAME: &'static [&'static str] = &["describe-path"];
@@ -153,7 +153,7 @@ impl Paths {
 
     /// Probes the VXLAN ports in both directions, and chooses the path by the result. None if the other host does not
     /// respond, or runs release 3d01b4c.
-    pub(crate) async fn probe_ports(&self, host: &HostId, state: &AgentState) -> Option<PortProbe> {
+    pub async fn probe_ports(&self, host: &HostId, state: &AgentState) -> Option<PortProbe> {
         self.ports.probe(host, state).await
     }
 
@@ -163,7 +163,7 @@ impl Paths {
     }
 
     /// The seeds of a remote host, if none of them answers.
-    pub(crate) fn silent_seeds(&self, state: &AgentState) -> Vec<String> {
+    pub fn silent_seeds(&self, state: &AgentState) -> Vec<String> {
         let Some(links) = self.links.as_ref().filter(|_| state.here.links.is_remote) else {
             return Vec::new();
         };
@@ -172,7 +172,7 @@ impl Paths {
     }
 
     /// Counts the live hosts by their path.
-    pub(crate) fn sample(&self, samples: &mut Samples, state: &AgentState) {
+    pub fn sample(&self, samples: &mut Samples, state: &AgentState) {
         let kinds: Vec<_> =
             state.view.hosts_up().filter_map(|(host, _)| Some(self.to(host, state)?.kind)).collect();
         for kind in [PathKind::Vxlan, PathKind::Direct, PathKind::Relay, PathKind::None] {

@@ -25,7 +25,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use confirm_revocation::RevocationSpread;
-pub(crate) use findings::{not_ready, seeds_unreachable};
+pub use findings::{not_ready, seeds_unreachable};
 pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
 pub(crate) use revocation::expel;
@@ -133,7 +133,7 @@ impl Presence {
 
     /// Saves what follows from the removal of a host, which the timers would do only later: its members are gone, and its
     /// name is free.
-    pub(crate) async fn save_removal(&self, host: &HostId, store: &impl Store) -> Result<(), Error> {
+    pub async fn save_removal(&self, host: &HostId, store: &impl Store) -> Result<(), Error> {
         let mut states = self.handle.state.clone();
         let is_gone =
             states.wait_for(|state| state.gossiped.remaining_hosts().all(|(other, _)| other != host));
@@ -169,7 +169,7 @@ impl Presence {
     }
 
     /// Announces the agent's restart, or the host's departure, and saves the other hosts' records.
-    pub(crate) async fn stop(&self, local: &HostState, store: &impl Store) {
+    pub async fn stop(&self, local: &HostState, store: &impl Store) {
         let Some(gossip) = self.handle.replace_gossip(None) else { return };
         let restart_window_s = local.settings.timings.restart_window_max.as_secs() as u32;
         gossip.leave((!self.is_leaving.load(Ordering::Relaxed)).then_some(restart_window_s)).await;

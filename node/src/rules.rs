@@ -3,8 +3,8 @@
 mod denied;
 mod fetch;
 mod findings;
-pub(crate) mod observed;
-pub(crate) mod range_offers;
+pub mod observed;
+pub mod range_offers;
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use self::denied::DenialCollector;
-pub(crate) use self::denied::ReportDenied;
+pub use self::denied::ReportDenied;
 use crate::agent::{
     AgentState, Confirmations, Handle, HostRequest, Registry, TICK, ask_network, confirm_change, interval,
     lost_at_restart, old_hosts,
@@ -81,7 +81,7 @@ impl Rules {
     }
 
     /// The key with which this host signs rules.
-    pub(crate) fn signing_key(&self) -> Result<SigningKey, Error> {
+    pub fn signing_key(&self) -> Result<SigningKey, Error> {
         let authority = self.certificates.as_ref().map(Certificates::authority).transpose()?.flatten();
         authority.map(|authority| authority.key().clone()).ok_or_else(|| {
             let (own, view) = (&self.handle.host, self.handle.snapshot().view);
@@ -124,7 +124,7 @@ impl Rules {
     }
 
     /// Fails if this host could not set the mode of a network, which need not exist yet. Waits for the host to join.
-    pub(crate) async fn check_mode(&self, network: IdOrName<NetworkId>, mode: RuleMode) -> Result<(), Error> {
+    pub async fn check_mode(&self, network: IdOrName<NetworkId>, mode: RuleMode) -> Result<(), Error> {
         self.signing_key()?;
         let edit = PolicyEdit { mode: Some(mode), ..PolicyEdit::default() };
         run_rounds(&self.handle, move |local, _| match edited(local, &network, &edit, 0) {
@@ -135,13 +135,13 @@ impl Rules {
         .await
     }
 
-    pub(crate) fn sample(&self, samples: &mut Samples) {
+    pub fn sample(&self, samples: &mut Samples) {
         self.collector.sample(samples);
     }
 }
 
 /// Fails if the network has members on a host that is too old for rules.
-pub(crate) fn check_hosts_enforce(state: &AgentState, network: &IdOrName<NetworkId>) -> Result<(), Error> {
+pub fn check_hosts_enforce(state: &AgentState, network: &IdOrName<NetworkId>) -> Result<(), Error> {
     let Some(hosts) = old_hosts(&state.view, network.id(&state.here.region)) else { return Ok(()) };
     let message = format!("{network} has members on {hosts}, whose version of warren cannot enforce rules");
     Err(Error::conflict(message).hint("upgrade warren there first"))

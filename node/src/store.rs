@@ -23,12 +23,12 @@ use gossip::{KnownHost, View};
 use crate::host::Event;
 use crate::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
 
-pub(crate) use budget::WriteBudget;
+pub use budget::WriteBudget;
 pub use directory::{
     DirStore, damaged_files, displaced_seeds, forget_region, has_docker_networks, known_hosts,
     lock_directory, reached_address, remember_limit, save_displaced_seeds, save_reached_address,
 };
-pub(crate) use file::{create_directories, create_directory, gone, if_found, sync_name, write_shared};
+pub use file::{create_directories, create_directory, gone, if_found, sync_name, write_shared};
 pub use file::{is_disk_full, write_public, write_whole};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryStore;

@@ -1,10 +1,10 @@
 //! Text for terminals and logs. The submodules describe the output: its JSON schemas and its former names.
 
-pub(crate) mod deprecated;
-#[cfg(test)]
-pub(crate) mod markdown;
-pub(crate) mod placement_names;
-pub(crate) mod schema;
+pub mod deprecated;
+#[cfg(any(test, feature = "testing"))]
+pub mod markdown;
+pub mod placement_names;
+pub mod schema;
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
@@ -12,7 +12,7 @@ use std::fmt::{Display, Write as _};
 use gossip::id::ProcessType;
 
 /// Makes one word of a command that is shown to users. Adds quotes only if a shell needs them.
-pub(crate) fn shell_word(text: &str) -> Cow<'_, str> {
+pub fn shell_word(text: &str) -> Cow<'_, str> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
     if is_plain && !text.is_empty() {
         return text.into();
@@ -144,7 +144,7 @@ pub fn milliseconds(us: u64) -> String {
 }
 
 /// What to do if a host does not answer at its UDP port, nor at this TCP port.
-pub(crate) fn allow_udp(tcp_port: Option<u16>) -> String {
+pub fn allow_udp(tcp_port: Option<u16>) -> String {
     let udp = "allow that UDP port in its firewall, and as outgoing traffic in this host's network";
     match tcp_port {
         Some(port) => format!("{udp}; or allow TCP {port}, with no proxy that decrypts TLS"),

@@ -25,4 +25,5 @@ pub use log::{LogPage, LogPosition, LogQuery, LoggedRequest};
 pub use map::{Edge, EdgeRequests, Gap, TrafficMap, Workload};
 pub use observer::Observer;
 pub use report::{HostReport, merge};
-pub(crate) use requests::{ReportTraffic, start};
+pub use requests::ReportTraffic;
+pub(crate) use requests::start;

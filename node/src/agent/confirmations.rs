@@ -17,7 +17,7 @@ use super::requests::HostRequest;
 use super::snapshot::AgentState;
 
 /// How long a host waits for a change and for its kernel.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
+pub const TIMEOUT: Duration = Duration::from_secs(4);
 /// How long it waits for a pushed record before it pulls it. Eager push reaches a thousand hosts within 30 ms. With a
 /// shorter wait, every host of the network would send a needless request.
 const PUSH_TIMEOUT: Duration = Duration::from_millis(60);
@@ -26,7 +26,7 @@ const PUSH_TIMEOUT: Duration = Duration::from_millis(60);
 pub type Confirmations = BTreeMap<HostId, Result<(), String>>;
 
 /// The hosts with members of a network, live or not.
-pub(crate) fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = (&HostId, &Host)> {
+pub fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = (&HostId, &Host)> {
     view.hosts.iter().filter(move |(_, host)| {
         host.records
             .members
@@ -36,7 +36,7 @@ pub(crate) fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = 
 }
 
 /// The hosts of a network whose agents know neither rules nor stable addresses.
-pub(crate) fn old_hosts(view: &View, network: NetworkId) -> Option<String> {
+pub fn old_hosts(view: &View, network: NetworkId) -> Option<String> {
     // This host's own records may not be sealed yet, but they have a version.
     let old = hosts_of(view, network)
         .filter(|(_, host)| host.liveness != Liveness::Expired && !host.supports(Ability::Rules));
@@ -45,7 +45,7 @@ pub(crate) fn old_hosts(view: &View, network: NetworkId) -> Option<String> {
 }
 
 /// Sends a request to the hosts of a network, including this one.
-pub(crate) async fn ask_network<T, R>(
+pub async fn ask_network<T, R>(
     handle: &Handle,
     network: NetworkId,
     request: &R,
@@ -58,7 +58,7 @@ where
 }
 
 /// Sends a request to those of these hosts that have not expired.
-pub(crate) async fn ask_hosts<T, R>(
+pub async fn ask_hosts<T, R>(
     handle: &Handle,
     mut hosts: BTreeMap<&HostId, &Host>,
     request: &R,
@@ -82,7 +82,7 @@ where
 }
 
 /// Waits until a change of host `from` has arrived, and pulls it if the push is late. None after the deadline.
-pub(crate) async fn wait_for_change(
+pub async fn wait_for_change(
     handle: &Handle,
     from: &HostId,
     deadline: Instant,
@@ -97,7 +97,7 @@ pub(crate) async fn wait_for_change(
 }
 
 /// Waits until a change of host `from` has arrived, and is in the kernel for the members of `network`.
-pub(crate) async fn confirm_change(
+pub async fn confirm_change(
     handle: &Handle,
     from: &HostId,
     network: NetworkId,

@@ -21,7 +21,7 @@ use crate::host::{Event, HostState, KernelStatus, Target};
 use crate::store::Store;
 
 /// The interval of periodic work.
-pub(crate) const TICK: Duration = Duration::from_secs(1);
+pub const TICK: Duration = Duration::from_secs(1);
 /// How many changes may wait for the loop. Further callers wait to submit theirs.
 const JOBS_MAX: usize = 256;
 /// How long a stopping agent waits for the last writes of the journal. No caller is waiting for those.
@@ -40,7 +40,7 @@ struct EventLoop {
 }
 
 /// The event loop, with its tasks for the kernel and the disk. Dropping it ends them at once, and gossip too.
-pub(crate) struct RunningLoop {
+pub struct RunningLoop {
     stop: Option<oneshot::Sender<()>>,
     task: JoinHandle<(HostState, DnsService)>,
     events: JoinHandle<()>,
@@ -51,7 +51,7 @@ pub(crate) struct RunningLoop {
 
 impl RunningLoop {
     /// Starts the loop. `stored` is what the store has of the journal.
-    pub(crate) fn start<K: Kernel, S: Store + Clone>(
+    pub fn start<K: Kernel, S: Store + Clone>(
         local: HostState,
         dns: DnsService,
         kernel: Arc<K>,
@@ -98,13 +98,13 @@ impl RunningLoop {
     }
 
     /// Stops the loop. Returns the last state, and the name service, which answers until dropped.
-    pub(crate) async fn stop(&mut self) -> Option<(HostState, DnsService)> {
+    pub async fn stop(&mut self) -> Option<(HostState, DnsService)> {
         self.stop.take()?.send(()).ok()?;
         (&mut self.task).await.ok()
     }
 
     /// Waits until the events and the journal of a stopped loop are saved.
-    pub(crate) async fn flush(&mut self) {
+    pub async fn flush(&mut self) {
         let _ = (&mut self.events).await;
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, &mut self.persisting).await;
     }
@@ -241,7 +241,7 @@ impl Publisher {
 }
 
 /// A timer that does not catch up on missed ticks.
-pub(crate) fn interval(period: Duration) -> Interval {
+pub fn interval(period: Duration) -> Interval {
     let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     interval

@@ -18,7 +18,7 @@ type FindingSource = Box<dyn Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + S
 /// The sources of an agent's findings. They are asked each time, so a finding ends with its cause. Clones share their
 /// sources.
 #[derive(Clone, Default)]
-pub(crate) struct Findings {
+pub struct Findings {
     sources: Arc<RwLock<Vec<FindingSource>>>,
     /// Anyone may scrape the metrics, so scrapes take turns on one thread.
     scrape: Arc<Mutex<()>>,
@@ -26,22 +26,22 @@ pub(crate) struct Findings {
 
 /// The findings of a task that checks something by itself. Clones share their content.
 #[derive(Clone, Default)]
-pub(crate) struct FindingSlot(Arc<RwLock<Vec<Finding>>>);
+pub struct FindingSlot(Arc<RwLock<Vec<Finding>>>);
 
 impl FindingSlot {
     /// Replaces the findings with those of the latest check.
-    pub(crate) fn set(&self, findings: impl IntoIterator<Item = Finding>) {
+    pub fn set(&self, findings: impl IntoIterator<Item = Finding>) {
         *self.0.write() = findings.into_iter().collect();
     }
 
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         self.0.write().clear();
     }
 }
 
 impl Findings {
     /// Adds an empty slot.
-    pub(crate) fn slot(&self) -> FindingSlot {
+    pub fn slot(&self) -> FindingSlot {
         let slot = FindingSlot::default();
         let content = slot.0.clone();
         self.add(move |_, _| content.read().clone());
@@ -49,22 +49,18 @@ impl Findings {
     }
 
     /// Adds a function that says what is wrong now. It may read files and enter containers.
-    pub(crate) fn add(&self, source: impl Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + Sync + 'static) {
+    pub fn add(&self, source: impl Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + Sync + 'static) {
         self.sources.write().push(Box::new(source));
     }
 
     /// All findings, the most important first. Blocks.
-    pub(crate) fn collect(&self, state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
+    pub fn collect(&self, state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
         let sources = self.sources.read();
         ranked(sources.iter().flat_map(|source| source(state, ledger)).collect())
     }
 
     /// Like [`collect`](Self::collect), on another thread.
-    pub(crate) async fn collect_in_turn(
-        &self,
-        state: AgentState,
-        ledger: Ledger,
-    ) -> Result<Vec<Finding>, Error> {
+    pub async fn collect_in_turn(&self, state: AgentState, ledger: Ledger) -> Result<Vec<Finding>, Error> {
         let findings = self.clone();
         let turn = self.scrape.clone().lock_owned().await;
         let found = spawn_blocking(move || {
@@ -75,7 +71,7 @@ impl Findings {
     }
 
     /// Counts the findings by code.
-    pub(crate) async fn sample(
+    pub async fn sample(
         &self,
         samples: &mut Samples,
         state: AgentState,

@@ -68,7 +68,7 @@ impl Handle {
     ///
     /// # Errors
     /// The agent is stopping.
-    pub(crate) async fn change<T: Send + 'static>(
+    pub async fn change<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut HostState) -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -76,7 +76,7 @@ impl Handle {
     }
 
     /// Like [`change`](Self::change), for a change that opens a container's name server.
-    pub(crate) async fn change_with_dns<T: Send + 'static>(
+    pub async fn change_with_dns<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut HostState, &mut DnsService) -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -84,7 +84,7 @@ impl Handle {
     }
 
     /// Like [`change`](Self::change), but also returns the revision of the desired kernel state that has the change.
-    pub(crate) async fn change_kernel<T: Send + 'static>(
+    pub async fn change_kernel<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut HostState) -> T + Send + 'static,
     ) -> Result<(T, u64), Error> {
@@ -106,7 +106,7 @@ impl Handle {
     }
 
     /// Waits until the current version of this item is on disk.
-    pub(crate) async fn wait_for_disk(&self, item: ItemId) -> Result<(), Error> {
+    pub async fn wait_for_disk(&self, item: ItemId) -> Result<(), Error> {
         let revision = self.submit(|_, _| ()).await?.1.journal;
         let mut status = self.journal_status.clone();
         let saved = status.wait_for(|status| status.revision >= revision);
@@ -121,7 +121,7 @@ impl Handle {
     }
 
     /// Waits until the kernel has reached this revision.
-    pub(crate) async fn wait_for_kernel(
+    pub async fn wait_for_kernel(
         &self,
         revision: u64,
         deadline: Instant,
@@ -136,7 +136,7 @@ impl Handle {
     }
 
     /// Sends a request to a host, which may be this one. Fails with a reason if the host does not respond.
-    pub(crate) async fn ask<R: HostRequest>(
+    pub async fn ask<R: HostRequest>(
         &self,
         host: &HostId,
         request: &R,
@@ -146,12 +146,12 @@ impl Handle {
     }
 
     /// What to add to a timeout, because this host is far away.
-    pub(crate) fn allowance(&self, host: &HostId) -> Duration {
+    pub fn allowance(&self, host: &HostId) -> Duration {
         self.gossip().map(|gossip| gossip.allowance(host)).unwrap_or_default()
     }
 
     /// Like [`ask`](Self::ask), but gives a distant host no more time. It must not slow every attach of the region.
-    pub(crate) async fn ask_within<R: HostRequest>(
+    pub async fn ask_within<R: HostRequest>(
         &self,
         host: &HostId,
         request: &R,
@@ -172,27 +172,27 @@ impl Handle {
     }
 
     /// None unless this host has joined the region.
-    pub(crate) fn gossip(&self) -> Option<Gossip> {
+    pub fn gossip(&self) -> Option<Gossip> {
         self.gossip.borrow().clone()
     }
 
     /// Sets where this host's records and requests go, and returns where they went before.
-    pub(crate) fn replace_gossip(&self, gossip: Option<Gossip>) -> Option<Gossip> {
+    pub fn replace_gossip(&self, gossip: Option<Gossip>) -> Option<Gossip> {
         self.gossip.send_replace(gossip)
     }
 }
 
-pub(crate) fn stopping() -> Error {
+pub fn stopping() -> Error {
     Error::stopping()
 }
 
-pub(crate) fn kernel_timeout(awaited: &str) -> Error {
+pub fn kernel_timeout(awaited: &str) -> Error {
     Error::timeout(format!("the kernel was not ready in time: still waiting for {awaited}"))
         .hint("see the agent's log for the operation that is stuck")
 }
 
 /// The error for a change that took effect but could not be saved.
-pub(crate) fn lost_at_restart(error: Error) -> Error {
+pub fn lost_at_restart(error: Error) -> Error {
     let message = format!("applied but not saved, so a restart of the agent undoes it: {}", error.message);
     Error { message, ..error }
 }

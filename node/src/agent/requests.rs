@@ -17,7 +17,7 @@ use super::findings::Findings;
 use crate::host::allocation::{AllocationRequest, AllocationResponse};
 
 /// A request from one agent to another.
-pub(crate) trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
+pub trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
     /// The keys under which the request is nested in JSON. A unit struct is only its name: `{"diagnose":"clock"}`.
     const NAME: &'static [&'static str];
     type Response: Serialize + DeserializeOwned;
@@ -38,15 +38,15 @@ impl HostRequest for AllocationRequest {
 }
 
 /// The way back to the host that has sent a request. Dropping it tells that host that there is no response.
-pub(crate) struct Responder<T>(oneshot::Sender<Vec<u8>>, PhantomData<fn(T)>);
+pub struct Responder<T>(oneshot::Sender<Vec<u8>>, PhantomData<fn(T)>);
 
 impl<T: Serialize> Responder<T> {
-    pub(crate) fn new(reply: oneshot::Sender<Vec<u8>>) -> Responder<T> {
+    pub fn new(reply: oneshot::Sender<Vec<u8>>) -> Responder<T> {
         Responder(reply, PhantomData)
     }
 
     /// Returns whether the other host was still waiting.
-    pub(crate) fn send(self, response: &T) -> bool {
+    pub fn send(self, response: &T) -> bool {
         serde_json::to_vec(response).is_ok_and(|body| self.0.send(body).is_ok())
     }
 }
@@ -54,17 +54,17 @@ impl<T: Serialize> Responder<T> {
 type Handler = Box<dyn Fn(NodeRequest, Value) -> serde_json::Result<BoxFuture<'static, ()>> + Send>;
 
 /// The tasks of all features, their answers to other hosts, and their findings.
-pub(crate) struct Registry {
+pub struct Registry {
     tasks: JoinSet<()>,
     handlers: BTreeMap<Vec<String>, Handler>,
-    pub(crate) findings: Findings,
+    pub findings: Findings,
     /// Takes the source of requests once this host has joined.
-    pub(crate) joined: mpsc::Sender<mpsc::Receiver<NodeRequest>>,
+    pub joined: mpsc::Sender<mpsc::Receiver<NodeRequest>>,
     requests: mpsc::Receiver<mpsc::Receiver<NodeRequest>>,
 }
 
 impl Registry {
-    pub(crate) fn new() -> Registry {
+    pub fn new() -> Registry {
         let (joined, requests) = mpsc::channel(1);
         Registry {
             tasks: JoinSet::new(),
@@ -76,13 +76,13 @@ impl Registry {
     }
 
     /// Runs a task until the agent stops. Its result is ignored, so that it can end with `?` when the agent stops.
-    pub(crate) fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
+    pub fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
         // Without the box, each task would get its own copy of tokio's machinery.
         self.tasks.spawn(task.map(drop).boxed());
     }
 
     /// Answers the requests of one type, each in a task of its own. `None` means that there is no response.
-    pub(crate) fn answer<R: HostRequest, C: Clone + Send + 'static, F>(
+    pub fn answer<R: HostRequest, C: Clone + Send + 'static, F>(
         &mut self,
         context: &C,
         answer: impl Fn(C, HostId, R) -> F + Send + 'static,
@@ -98,7 +98,7 @@ impl Registry {
 
     /// Like [`answer`](Self::answer), for a handler that has to know the sender's limit, or whether its response was still
     /// awaited.
-    pub(crate) fn handle<R: HostRequest, F: Future + Send + 'static>(
+    pub fn handle<R: HostRequest, F: Future + Send + 'static>(
         &mut self,
         handle: impl Fn((HostId, Limit), R, Responder<R::Response>) -> F + Send + 'static,
     ) {
@@ -114,7 +114,7 @@ impl Registry {
     }
 
     /// Starts answering requests. Returns all tasks.
-    pub(crate) fn start(self) -> JoinSet<()> {
+    pub fn start(self) -> JoinSet<()> {
         let Registry { mut tasks, handlers, mut requests, .. } = self;
         tasks.spawn(async move {
             let Some(mut requests) = requests.recv().await else { return };

@@ -24,19 +24,19 @@ pub struct AgentState {
     /// The region as this host sees it.
     pub view: Arc<View>,
     /// The same as gossip has merged it, with the late claims.
-    pub(crate) gossiped: Arc<View>,
+    pub gossiped: Arc<View>,
     /// This host's members.
     pub journal: Arc<Journal>,
     /// DNS zones of the networks with members here.
     pub zones: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
     /// The names in the namespaces of this host's pods and allocations.
-    pub(crate) namespaces: NamespaceNames,
+    pub namespaces: NamespaceNames,
     /// This host's generation; 0 until it has joined.
     pub generation: u64,
     /// Why this host has not joined the region; none if it has.
     pub not_joined: Option<String>,
     /// Whether that reason is a revocation.
-    pub(crate) is_revoked: bool,
+    pub is_revoked: bool,
     /// The last few hundred events, oldest first.
     pub events: Arc<VecDeque<Event>>,
     /// This host's records that could not be published, with the reasons.
@@ -44,30 +44,30 @@ pub struct AgentState {
     /// Hosts that claim a resource that another member holds, each with an example. The view excludes these claims.
     pub rejected_claims: BTreeMap<HostId, String>,
     /// Members that have lost their address or ordinal in a conflict.
-    pub(crate) losers: BTreeSet<MemberId>,
+    pub losers: BTreeSet<MemberId>,
     /// The revision of the desired kernel state that follows from this snapshot.
-    pub(crate) kernel_revision: u64,
+    pub kernel_revision: u64,
     /// MTU of every member's interface, in bytes.
     pub mtu: u32,
     /// Underlay, clock and certificate of this host.
     pub host: HostFacts,
     /// What other hosts say about this host's clock.
-    pub(crate) clock: ClockStanding,
+    pub clock: ClockStanding,
     /// This host as the projection sees it.
     pub here: LocalHost,
     /// The desired state of the kernel.
     pub desired: Arc<Desired>,
     /// The stable addresses in DNS.
-    pub(crate) stable: ReachableNames,
+    pub stable: ReachableNames,
     /// The names that have no stable address, because another name has the same.
-    pub(crate) stable_collisions: Vec<(NetworkId, String)>,
+    pub stable_collisions: Vec<(NetworkId, String)>,
     /// Which rules this host may lack.
-    pub(crate) rules: RuleSync,
+    pub rules: RuleSync,
 }
 
 impl AgentState {
     /// Whether `warren down` has told this agent to leave the region when it stops.
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub fn is_leaving(&self) -> bool {
         self.journal.host.removed_hosts.get(&self.here.host.node_id()) == Some(&self.generation)
     }
 
@@ -104,7 +104,7 @@ impl AgentState {
     }
 
     /// The best host for a command that needs an issuer: this one, a live one, or the last one known.
-    pub(crate) fn issuer(&self) -> Option<&HostId> {
+    pub fn issuer(&self) -> Option<&HostId> {
         let issuers = self.view.remaining_hosts().filter(|(_, host)| host.records.host.issues);
         issuers.min_by_key(|(id, host)| (**id != self.here.host, host.liveness)).map(|(id, _)| id)
     }

@@ -18,7 +18,7 @@ const FEW_BLOCKS: u64 = 64;
 const ATTACH_BYTES: usize = 16 << 10;
 
 /// What the event loop could not apply to the kernel, to gossip or to the disk.
-pub(crate) fn core_findings(handle: &Handle, state: &AgentState, state_dir: &Path) -> Vec<Finding> {
+pub fn core_findings(handle: &Handle, state: &AgentState, state_dir: &Path) -> Vec<Finding> {
     let mut findings = Vec::new();
     for error in &handle.kernel_status.borrow().errors {
         let fix = "The agent will retry; if this persists, run `warren doctor`";

@@ -24,11 +24,11 @@ Errors are problem details (RFC 9457, see [`Problem`](#problem)) that say what f
 `/v1/openapi.json`.
 ";
 
-pub(crate) fn openapi() -> String {
+pub fn openapi() -> String {
     describe().to_string()
 }
 
-pub(crate) fn page() -> String {
+pub fn page() -> String {
     let api: Value = serde_json::from_str(&openapi()).unwrap();
     let mut page = INTRODUCTION.to_owned();
     let paths = api["paths"].as_object().unwrap();

@@ -20,7 +20,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// The OpenAPI description of all routes.
-pub(crate) fn describe() -> Description {
+pub fn describe() -> Description {
     openapi::document(private, public)
 }
 

@@ -38,11 +38,11 @@ pub struct Features<K, S> {
     /// Collects traffic statistics for this host's members.
     pub traffic: Arc<Observer>,
     /// Lists the containers of all hosts for proxies.
-    pub(crate) catalog: Arc<Catalog>,
+    pub catalog: Arc<Catalog>,
     /// Keeps `warren forward -d` and `warren expose -d` running.
-    pub(crate) forwards: Arc<Forwards>,
+    pub forwards: Arc<Forwards>,
     /// Notices connections that keep failing.
-    pub(crate) failures: FailureWatch,
+    pub failures: FailureWatch,
     /// What the features find wrong.
-    pub(crate) findings: Findings,
+    pub findings: Findings,
 }

@@ -16,17 +16,17 @@ use crate::members::attach::{AttachOptions, AttachRequest, Netns};
 use crate::store::Store;
 
 /// The gossip address of the agent with this number. All agents use agent 1 as their seed.
-pub(crate) fn address(number: u8) -> SocketAddr {
+pub fn address(number: u8) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::new(192, 0, 2, number), 7946))
 }
 
 /// The kernel of the host with this number.
-pub(crate) fn kernel(number: u8) -> MemoryKernel {
+pub fn kernel(number: u8) -> MemoryKernel {
     MemoryKernel::new(address(number).ip(), 1500)
 }
 
 /// Starts the agent with this number on the in-memory network.
-pub(crate) async fn agent<S: Store + Clone>(
+pub async fn agent<S: Store + Clone>(
     network: &MemoryNetwork,
     number: u8,
     kernel: &MemoryKernel,
@@ -71,7 +71,7 @@ pub(crate) async fn agent_on<S: Store + Clone>(
 }
 
 /// Starts a container and returns a request to attach it.
-pub(crate) fn call(kernel: &MemoryKernel, network: NetworkId, container: &str) -> AttachRequest {
+pub fn call(kernel: &MemoryKernel, network: NetworkId, container: &str) -> AttachRequest {
     let netns = kernel.start_container(format!("/run/netns/{container}"), None);
     let options =
         AttachOptions { app: Some(AppId::random().into()), ..AttachOptions::new(Netns::Path(netns.path)) };

@@ -9,37 +9,37 @@ use serde::{Deserialize, Serialize};
 use crate::host::model::RuntimeLabels;
 
 /// The most that the keys and values of a container's shared labels may take, in bytes.
-pub(crate) const LABEL_BYTES_MAX: usize = 16 * 1024;
+pub const LABEL_BYTES_MAX: usize = 16 * 1024;
 /// How many ports of a container are listed. A range can expose thousands, and proxies take the lowest.
-pub(crate) const PORTS_MAX: usize = 128;
+pub const PORTS_MAX: usize = 128;
 /// How many containers are listed that share one network namespace.
 const CONTAINERS_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 1024;
 
 /// A running container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct ContainerDescription {
-    pub(crate) id: String,
-    pub(crate) name: String,
+pub struct ContainerDescription {
+    pub id: String,
+    pub name: String,
     /// All of its shared labels, or none if it is withheld.
-    pub(crate) labels: RuntimeLabels,
-    pub(crate) ports: BTreeSet<ExposedPort>,
+    pub labels: RuntimeLabels,
+    pub ports: BTreeSet<ExposedPort>,
     /// None if it has no health check.
-    pub(crate) health: Option<HealthStatus>,
+    pub health: Option<HealthStatus>,
     /// Why it must not be listed.
-    pub(crate) withheld: Option<Withholding>,
+    pub withheld: Option<Withholding>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct ExposedPort {
-    pub(crate) number: u16,
-    pub(crate) protocol: String,
+pub struct ExposedPort {
+    pub number: u16,
+    pub protocol: String,
 }
 
 /// The result of a health check, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum HealthStatus {
+pub enum HealthStatus {
     Healthy,
     Starting,
     Unhealthy,
@@ -48,7 +48,7 @@ pub(crate) enum HealthStatus {
 /// Why a container's labels cannot be shared in full. A part of them could lack the one that demands a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Withholding {
+pub enum Withholding {
     TooLarge,
     FromImage,
     ImageUnknown,
@@ -101,7 +101,7 @@ impl Withholding {
     }
 }
 
-pub(crate) fn label_bytes(labels: &RuntimeLabels) -> usize {
+pub fn label_bytes(labels: &RuntimeLabels) -> usize {
     labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 

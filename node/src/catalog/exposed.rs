@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::host::model::{Entry, Forward, PortAddress};
 
 /// The errors quote no label, because it may hold a password.
-pub(crate) fn check_labels(forward: &Forward) -> Result<(), Error> {
+pub fn check_labels(forward: &Forward) -> Result<(), Error> {
     if forward.labels.keys().any(|key| key.is_empty() || key.contains(char::is_whitespace)) {
         return Err(Error::invalid("the key of a label is empty, or has a space")
             .hint("write KEY=VALUE, such as traefik.enable=true"));

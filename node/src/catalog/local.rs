@@ -66,27 +66,27 @@ impl HostRequest for ContainersChanged {
 
 /// A running container of this host.
 #[derive(PartialEq, Eq)]
-pub(crate) struct LocalContainer {
-    pub(crate) owner: NamespaceOwner,
+pub struct LocalContainer {
+    pub owner: NamespaceOwner,
     /// The inode of its network namespace.
-    pub(crate) inode: u64,
-    pub(crate) description: Arc<ContainerDescription>,
+    pub inode: u64,
+    pub description: Arc<ContainerDescription>,
     /// The keys of the labels that the settings do not share.
-    pub(crate) unshared_labels: Vec<String>,
+    pub unshared_labels: Vec<String>,
     /// If it is a proxy, the keys of the labels by which it chooses or names containers.
-    pub(crate) referred_labels: BTreeSet<String>,
+    pub referred_labels: BTreeSet<String>,
 }
 
 /// What shows that a container still has its network namespace.
 #[derive(PartialEq, Eq)]
-pub(crate) enum NamespaceOwner {
+pub enum NamespaceOwner {
     Process(u32),
     /// The process of an exposed service stays in the host's namespace.
     Member(MemberId),
 }
 
 /// The containers of this host's runtimes, and its exposed services.
-pub(crate) struct LocalCatalog {
+pub struct LocalCatalog {
     handle: Handle,
     settings: CatalogSettings,
     /// By the runtime's socket. Exposed services are under the agent's.
@@ -101,7 +101,7 @@ impl LocalCatalog {
     }
 
     /// Replaces the containers of one runtime.
-    pub(crate) fn report(&self, socket: &Path, containers: Vec<Arc<LocalContainer>>) {
+    pub fn report(&self, socket: &Path, containers: Vec<Arc<LocalContainer>>) {
         self.containers.send_if_modified(|all| {
             let before = all.insert(socket.to_owned(), containers).unwrap_or_default();
             before != all[socket]

@@ -58,7 +58,7 @@ struct CatalogReport<'a> {
 }
 
 /// The rows of all live members.
-pub(crate) fn rows(catalog: &Catalog, state: &AgentState) -> Vec<CatalogRow> {
+pub fn rows(catalog: &Catalog, state: &AgentState) -> Vec<CatalogRow> {
     let listing = catalog.listing.borrow().clone();
     let report = CatalogReport { state, listing: &listing, local: catalog.local.by_member(&state.journal) };
     let mut listed = BTreeMap::<&MemberKey, Vec<&ListedContainer>>::new();

@@ -15,9 +15,9 @@ use crate::agent::{FindingSlot, Handle};
 use crate::config::{CatalogSettings, Config};
 
 /// The catalog of one host.
-pub(crate) struct Catalog {
+pub struct Catalog {
     /// This host's own containers.
-    pub(crate) local: Arc<LocalCatalog>,
+    pub local: Arc<LocalCatalog>,
     pub(super) handle: Handle,
     pub(super) settings: CatalogSettings,
     pub(super) run_dir: PathBuf,

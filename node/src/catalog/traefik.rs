@@ -2,5 +2,5 @@
 
 pub(super) mod config;
 pub(super) mod conflicts;
-pub(crate) mod constraints;
+pub mod constraints;
 pub(super) mod separation;

@@ -34,7 +34,7 @@ type ClockReadings = BTreeMap<HostId, ClockReading>;
 
 /// Report your current time in milliseconds since 1970.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ReadClock;
+pub struct ReadClock;
 
 impl HostRequest for ReadClock {
     const NAME: &'static [&'static str] = &["diagnose", "clock"];

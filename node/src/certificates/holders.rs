@@ -11,7 +11,7 @@ use gossip::trust::key::VerifyingKey;
 use super::statements::{HostCertificates, hosts_losing_trust};
 use crate::agent::AgentState;
 
-pub(crate) fn host_certificates(identity: &Identity, state: &AgentState) -> HostCertificates {
+pub fn host_certificates(identity: &Identity, state: &AgentState) -> HostCertificates {
     let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
     let own = (identity.host.clone(), identity.certificate().chain[0].clone());
     published.chain([own]).collect()
@@ -19,7 +19,7 @@ pub(crate) fn host_certificates(identity: &Identity, state: &AgentState) -> Host
 
 /// The public keys of all known hosts, including hosts that have left the view. `warren region revoke` needs those too,
 /// because a stolen host is usually offline.
-pub(crate) fn keys(
+pub fn keys(
     state: &AgentState,
     trust: &Trust,
     certificates: &HostCertificates,
@@ -36,7 +36,7 @@ pub(crate) fn keys(
 }
 
 /// Whether a host has left or was removed, so that its key is known only for a revocation.
-pub(crate) fn is_removed(state: &AgentState, host: &HostId) -> bool {
+pub fn is_removed(state: &AgentState, host: &HostId) -> bool {
     if state.view.hosts.contains_key(host) {
         return state.view.removed_hosts.contains_key(host);
     }
@@ -47,11 +47,7 @@ pub(crate) fn is_removed(state: &AgentState, host: &HostId) -> bool {
         || (items.removals.hosts.get(host).is_some() && !items.absent.contains_key(host))
 }
 
-pub(crate) fn awaiting_renewal(
-    state: &AgentState,
-    trust: &Trust,
-    certificates: &HostCertificates,
-) -> Vec<HostId> {
+pub fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertificates) -> Vec<HostId> {
     let after = trust.without_retiring();
     if after.authorities() == trust.authorities() {
         return Vec::new();

@@ -93,13 +93,13 @@ impl HostRequest for WithdrawInvitation {
 }
 
 /// The id of the invitation with this public key.
-pub(crate) fn invitation_id(key: &VerifyingKey) -> String {
+pub fn invitation_id(key: &VerifyingKey) -> String {
     format!("{:012x}", key.0[..6].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
 }
 
 impl InvitationList {
     /// The invitation with this id.
-    pub(crate) fn find(&self, id: &str) -> Result<&InvitationRow, Error> {
+    pub fn find(&self, id: &str) -> Result<&InvitationRow, Error> {
         if let Some(row) = self.invitations.iter().find(|row| row.id == id) {
             return Ok(row);
         }
@@ -120,7 +120,7 @@ pub(super) fn start(handle: &Handle, registry: &mut Registry) {
 }
 
 /// Asks all hosts that could have invitations. One whose CA key is offline is no issuer now, but keeps them.
-pub(crate) async fn list(handle: &Handle) -> Result<InvitationList, Error> {
+pub async fn list(handle: &Handle) -> Result<InvitationList, Error> {
     let state = handle.snapshot();
     if state.here.limit.is_set() {
         return Err(Error::permission_denied("a limited host sees no invitations")
@@ -156,7 +156,7 @@ pub(crate) async fn list(handle: &Handle) -> Result<InvitationList, Error> {
 }
 
 /// Ends an invitation on the host that has it.
-pub(crate) async fn withdraw(handle: &Handle, id: &str) -> Result<InvitationRow, Error> {
+pub async fn withdraw(handle: &Handle, id: &str) -> Result<InvitationRow, Error> {
     let issuer = list(handle).await?.find(id)?.issuer.clone();
     if issuer == handle.host {
         withdraw_own(handle, &issuer, id).await?;

@@ -17,13 +17,13 @@ use crate::host::HostState;
 const HANDOVER_S: i64 = 30;
 
 /// The limit to these networks.
-pub(crate) fn of(networks: &[IdOrName<NetworkId>], region: &Region) -> Result<Limit, Error> {
+pub fn of(networks: &[IdOrName<NetworkId>], region: &Region) -> Result<Limit, Error> {
     let ids = Vec::from_iter(networks.iter().map(|network| network.id(region)));
     Limit::try_from(ids).map_err(|error| Error::invalid(error.to_string()).hint("name fewer networks"))
 }
 
 /// The error for a limit to a network that does not exist.
-pub(crate) fn unknown_network(network: &IdOrName<NetworkId>) -> Error {
+pub fn unknown_network(network: &IdOrName<NetworkId>) -> Error {
     Error::not_found(format!("network {network} not found")).hint(format!(
         "create it first with `warren network create {network}`; `warren networks` lists all networks"
     ))
@@ -37,7 +37,7 @@ fn older_hosts(view: &View) -> Option<String> {
 }
 
 /// Fails unless all hosts can take a limited one.
-pub(crate) fn check_region(view: &View) -> Result<(), Error> {
+pub fn check_region(view: &View) -> Result<(), Error> {
     older_hosts(view).map_or(Ok(()), |hosts| {
         Err(Error::conflict(format!(
             "limited hosts need warren 0.5.0 on all hosts, but these run an older one: {hosts}"

@@ -22,7 +22,7 @@ pub(super) fn words<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<String>, D
 }
 
 /// One seed.
-pub(crate) fn seed(text: &str, default_port: u16) -> Option<String> {
+pub fn seed(text: &str, default_port: u16) -> Option<String> {
     if let Some(address) = socket_address(text, default_port) {
         return Some(address.to_string());
     }

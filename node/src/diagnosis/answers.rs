@@ -22,15 +22,15 @@ use crate::paths::echoes::{Echoes, ProbeRequest};
 
 /// List the operations that would repair your kernel.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ListDrift;
+pub struct ListDrift;
 
 /// List your most important findings.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ListFindings;
+pub struct ListFindings;
 
 impl ListFindings {
     /// How many findings of one host are passed on.
-    pub(crate) const MAX: usize = 100;
+    pub const MAX: usize = 100;
 }
 
 impl HostRequest for ListFindings {

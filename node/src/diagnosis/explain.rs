@@ -21,7 +21,7 @@ use crate::text::schema;
 
 pub use crate::paths::echoes::PingResult;
 pub use listen::listen_step;
-pub(crate) use listen::target_steps;
+pub use listen::target_steps;
 pub use state::PathInputs;
 pub use steps::{check_path, outdated_host};
 pub use tables::{balance_step, rules_step};

@@ -25,7 +25,7 @@ pub struct StableScope {
 }
 
 impl ReachableNames {
-    pub(crate) fn of(local: &HostState) -> ReachableNames {
+    pub fn of(local: &HostState) -> ReachableNames {
         // Until the first reconciliation, containers have the tables of the previous agent.
         let zones =
             if local.kernel.revision == 0 { &local.desired.target.stable } else { &local.kernel.stable };
@@ -33,7 +33,7 @@ impl ReachableNames {
     }
 
     /// Whether any app of a member's network has a stable address.
-    pub(crate) fn concern(&self, entry: &Entry) -> bool {
+    pub fn concern(&self, entry: &Entry) -> bool {
         entry.claim.balances() || entry.discovery.stable || self.zones.contains_key(&entry.network)
     }
 }

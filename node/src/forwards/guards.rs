@@ -9,7 +9,7 @@ const METADATA_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x25
 const GUARDED_PROGRAMS: [&str; 5] = ["warren", "docker", "podman", "containerd", "crio"];
 
 /// Fails with the reason why an address must not be exposed.
-pub(crate) fn check_outside_address(address: IpAddr) -> Result<(), String> {
+pub fn check_outside_address(address: IpAddr) -> Result<(), String> {
     let address = address.to_canonical();
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
@@ -26,7 +26,7 @@ pub(crate) fn check_outside_address(address: IpAddr) -> Result<(), String> {
 }
 
 /// Fails with the reason why a socket must not be exposed.
-pub(crate) fn check_outside_socket(path: &Path) -> Result<(), String> {
+pub fn check_outside_socket(path: &Path) -> Result<(), String> {
     let real_path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let name = real_path.file_name().unwrap_or_default().to_string_lossy();
     for program in GUARDED_PROGRAMS {

@@ -24,15 +24,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Try the targets behind these ports of your exposed service, or behind all.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ProbeTargets {
-    pub(crate) network: NetworkId,
-    pub(crate) member: MemberId,
+pub struct ProbeTargets {
+    pub network: NetworkId,
+    pub member: MemberId,
     /// As in a rule, such as `53/udp`.
-    pub(crate) ports: Option<String>,
+    pub ports: Option<String>,
 }
 
 impl ProbeTargets {
-    pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
+    pub const TIMEOUT: Duration = Duration::from_secs(4);
 }
 
 impl HostRequest for ProbeTargets {
@@ -47,7 +47,7 @@ impl HostRequest for ProbeTargets {
 /// What a probe has found, in words.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum TargetState {
+pub enum TargetState {
     Up(String),
     Unknown(String),
     Down(String),

@@ -22,19 +22,19 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// The first line of a file. A process may be older than the agent that reads it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ForwardStatus {
-    pub(crate) forward: Forward,
-    pub(crate) is_stored: bool,
+pub struct ForwardStatus {
+    pub forward: Forward,
+    pub is_stored: bool,
     /// None until it is attached.
-    pub(crate) member: Option<MemberId>,
+    pub member: Option<MemberId>,
     /// Why targets cannot be reached, by their text.
-    pub(crate) down_targets: BTreeMap<String, String>,
+    pub down_targets: BTreeMap<String, String>,
     /// What it has lately refused for lack of room.
-    pub(crate) refused: Option<String>,
+    pub refused: Option<String>,
 }
 
 /// The file of one process.
-pub(crate) struct StatusFile {
+pub struct StatusFile {
     path: PathBuf,
     file: File,
 }
@@ -45,7 +45,7 @@ fn directory(run_dir: &Path) -> PathBuf {
 
 impl StatusFile {
     /// Creates and locks the calling process's file.
-    pub(crate) fn create(run_dir: &Path, id: &str, status: &ForwardStatus) -> io::Result<StatusFile> {
+    pub fn create(run_dir: &Path, id: &str, status: &ForwardStatus) -> io::Result<StatusFile> {
         let directory = directory(run_dir);
         fs::DirBuilder::new().mode(0o700).recursive(true).create(&directory)?;
 
@@ -58,13 +58,13 @@ impl StatusFile {
         Ok(own)
     }
 
-    pub(crate) fn write(&self, status: &ForwardStatus) -> io::Result<()> {
+    pub fn write(&self, status: &ForwardStatus) -> io::Result<()> {
         let mut line = serde_json::to_vec(status)?;
         line.push(b'\n');
         self.file.write_all_at(&line, 0)
     }
 
-    pub(crate) fn is_removed(&self) -> bool {
+    pub fn is_removed(&self) -> bool {
         self.file.metadata().is_ok_and(|file| file.nlink() == 0)
     }
 
@@ -95,7 +95,7 @@ impl StatusFile {
         serde_json::from_str(&line).ok()
     }
 
-    pub(crate) fn remove(&self) -> io::Result<()> {
+    pub fn remove(&self) -> io::Result<()> {
         // A newer process may have the same id by now.
         if self.is_removed() { Ok(()) } else { gone(fs::remove_file(&self.path)) }
     }
@@ -129,7 +129,7 @@ pub(crate) fn remove_stale_socket(path: &Path) -> io::Result<()> {
 }
 
 /// Removes the Unix sockets of a forward that has ended.
-pub(crate) fn remove_sockets(forward: &Forward) {
+pub fn remove_sockets(forward: &Forward) {
     for port in &forward.ports {
         if let PortAddress::Unix(path) = &port.listen {
             // The next run replaces a socket that is left over.
@@ -139,7 +139,7 @@ pub(crate) fn remove_sockets(forward: &Forward) {
 }
 
 /// Ends all forwards of a host whose agent has stopped.
-pub(crate) async fn end_all(run_dir: &Path) -> io::Result<()> {
+pub async fn end_all(run_dir: &Path) -> io::Result<()> {
     let files = StatusFile::all(run_dir);
     gone(fs::remove_dir_all(directory(run_dir)))?;
     for (id, file) in files {

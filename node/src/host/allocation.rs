@@ -87,11 +87,11 @@ impl MemberKey {
 const UNTRACK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The allocation state: the holders of resources, and their coordinators.
-pub(crate) struct Resources {
-    pub(crate) ledger: Ledger,
+pub struct Resources {
+    pub ledger: Ledger,
     pub(crate) coordinators: Coordinators,
     pub(crate) grants: Grants,
-    pub(crate) disputes: Disputes,
+    pub disputes: Disputes,
     /// Networks for which an allocation was requested since the last call to `untrack_others`.
     requested: BTreeSet<NetworkId>,
     next_untracking: Instant,
@@ -115,7 +115,7 @@ impl Resources {
     }
 
     /// Returns an allocator, after making sure that the ledger tracks the claims of `network`.
-    pub(crate) fn allocator(&mut self, network: NetworkId, view: &View, now: Instant) -> Allocator<'_> {
+    pub fn allocator(&mut self, network: NetworkId, view: &View, now: Instant) -> Allocator<'_> {
         self.requested.insert(network);
         self.ledger.track(network, view);
         Allocator { ledger: &self.ledger, coordinators: &self.coordinators, grants: &mut self.grants, now }
@@ -131,7 +131,7 @@ impl Resources {
 
     /// Returns the counter for a new claim to these resources. If their last holder was on a removed host, the counter
     /// is lower than that holder's, so that the new claim wins if the host returns.
-    pub(crate) fn claim_counter(
+    pub fn claim_counter(
         &self,
         view: &View,
         network: NetworkId,
@@ -155,7 +155,7 @@ impl Resources {
 }
 
 #[cfg(test)]
-pub(crate) mod fixtures;
+pub mod fixtures;
 #[cfg(test)]
 mod scenarios;
 

@@ -14,11 +14,11 @@ use super::model::Entry;
 
 /// The conflicts that the last update has found.
 #[derive(Default)]
-pub(crate) struct Conflicts {
+pub struct Conflicts {
     /// Members that need a new address or ordinal.
-    pub(crate) losers: BTreeSet<MemberId>,
+    pub losers: BTreeSet<MemberId>,
     /// Hosts with late claims.
-    pub(crate) rejected: BTreeMap<HostId, String>,
+    pub rejected: BTreeMap<HostId, String>,
     /// Members whose chosen ordinal belongs to another member.
     without_ordinal: BTreeSet<MemberId>,
 }
@@ -84,14 +84,14 @@ impl HostState {
         }
     }
 
-    pub(crate) fn report_requests(&mut self, network: NetworkId, observe: bool) {
+    pub fn report_requests(&mut self, network: NetworkId, observe: bool) {
         let what = if observe { "observed" } else { "not observed" };
         let network = self.resources.ledger.networks.written(network);
         tracing::info!(%network, observe, "request observation changed");
         self.events.add(EventKind::RequestsChanged, format!("{network}: HTTP requests are {what}"));
     }
 
-    pub(crate) fn report_forwarding(&mut self, network: NetworkId, forward: bool) {
+    pub fn report_forwarding(&mut self, network: NetworkId, forward: bool) {
         let what = if forward { "forwarded" } else { "not forwarded" };
         let network = self.resources.ledger.networks.written(network);
         tracing::info!(%network, forward, "DNS forwarding changed");
@@ -185,7 +185,7 @@ impl HostState {
     }
 
     /// The replacements that a member needs for lost resources, if it lost any.
-    pub(crate) fn lost_resources(&self, entry: &Entry) -> Option<Requirements> {
+    pub fn lost_resources(&self, entry: &Entry) -> Option<Requirements> {
         let key = MemberKey::new(&self.here.host, entry.network, &entry.member);
         let record = entry.record();
         let is_outside = !entry.claim.subnet.contains(&entry.address);

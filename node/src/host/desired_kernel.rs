@@ -27,16 +27,16 @@ const RECENT: Duration = Duration::from_secs(10);
 
 /// The state that the reconciler must reach.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub struct Target {
     /// The revision of the desired state; 0 until the first one is computed.
-    pub(crate) revision: u64,
-    pub(crate) desired: Arc<Desired>,
+    pub revision: u64,
+    pub desired: Arc<Desired>,
     /// The kernel objects that warren owns and may change.
-    pub(crate) owned: Arc<OwnedObjects>,
-    pub(crate) names: Arc<DisplayNames>,
-    pub(crate) prune: Prune,
+    pub owned: Arc<OwnedObjects>,
+    pub names: Arc<DisplayNames>,
+    pub prune: Prune,
     /// The stable addresses that DNS may serve once this is reached.
-    pub(crate) stable: Arc<StableZones>,
+    pub stable: Arc<StableZones>,
 }
 
 impl Default for Target {
@@ -77,30 +77,30 @@ pub struct KernelStatus {
 
 /// The desired state of the kernel.
 #[derive(Default)]
-pub(crate) struct DesiredKernel {
-    pub(crate) state: Desired,
+pub struct DesiredKernel {
+    pub state: Desired,
     /// MTU of bridges, VXLAN devices and veths in bytes; 0 until the first view.
-    pub(crate) mtu: u32,
+    pub mtu: u32,
     /// What the reconciler was given last.
-    pub(crate) target: Target,
+    pub target: Target,
     /// Networks with ambiguous MACs: they cannot be updated member by member.
     ambiguous: BTreeSet<NetworkId>,
     /// Members that recently appeared on other hosts.
     recent: BTreeMap<MemberKey, Instant>,
-    pub(crate) balancing: Balancing,
+    pub balancing: Balancing,
     filtering: BTreeMap<NetworkId, Filtering>,
 }
 
 /// What the desired state is derived from.
-pub(crate) struct Sources<'a> {
-    pub(crate) view: &'a View,
-    pub(crate) ledger: &'a Ledger,
-    pub(crate) here: &'a LocalHost,
-    pub(crate) journal: &'a Journal,
+pub struct Sources<'a> {
+    pub view: &'a View,
+    pub ledger: &'a Ledger,
+    pub here: &'a LocalHost,
+    pub journal: &'a Journal,
     /// The kernel objects that belong to this host's members.
-    pub(crate) owned: &'a Arc<OwnedObjects>,
-    pub(crate) prune: Prune,
-    pub(crate) now: Instant,
+    pub owned: &'a Arc<OwnedObjects>,
+    pub prune: Prune,
+    pub now: Instant,
     /// Whether members must get no new peers.
     pub(crate) awaits_rules: bool,
 }
@@ -116,7 +116,7 @@ impl DesiredKernel {
     }
 
     /// Stops treating a member as recent, because the member's own host will start the handshake.
-    pub(crate) fn remove_recent_member(&mut self, member: &MemberKey) {
+    pub fn remove_recent_member(&mut self, member: &MemberKey) {
         self.recent.remove(member);
     }
 
@@ -125,7 +125,7 @@ impl DesiredKernel {
     }
 
     /// Projects the changed networks, and gives the reconciler a new revision if anything differs.
-    pub(crate) fn update(&mut self, sources: &Sources<'_>, changed: &ChangedNetworks) {
+    pub fn update(&mut self, sources: &Sources<'_>, changed: &ChangedNetworks) {
         let has_turned =
             self.state.networks.values().any(|network| network.tables.awaits_rules != sources.awaits_rules);
         let changed = if has_turned { &ChangedNetworks::all() } else { changed };

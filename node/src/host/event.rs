@@ -94,7 +94,7 @@ impl fmt::Display for EventKind {
 }
 
 /// A time in milliseconds since 1970, as a clock with this offset from UTC shows it (RFC 3339).
-pub(crate) fn rfc3339(at_ms: u64, offset: UtcOffset) -> String {
+pub fn rfc3339(at_ms: u64, offset: UtcOffset) -> String {
     let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_ms) * 1_000_000).ok();
     let shown = at.and_then(|at| at.checked_to_offset(offset)?.format(&Rfc3339).ok());
     shown.unwrap_or_else(|| format!("{at_ms} ms since 1970"))

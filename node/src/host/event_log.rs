@@ -18,17 +18,17 @@ const EVENTS_MAX: usize = 256;
 const NAMED_MAX: usize = 8;
 
 /// A bounded log of events.
-pub(crate) struct EventLog {
+pub struct EventLog {
     clock: WallClock,
     log: Arc<VecDeque<Event>>,
 }
 
 impl EventLog {
-    pub(crate) fn new(clock: WallClock, log: Arc<VecDeque<Event>>) -> EventLog {
+    pub fn new(clock: WallClock, log: Arc<VecDeque<Event>>) -> EventLog {
         EventLog { clock, log }
     }
 
-    pub(crate) fn add(&mut self, kind: EventKind, detail: String) {
+    pub fn add(&mut self, kind: EventKind, detail: String) {
         let number = self.log.back().map_or(0, |event| event.number) + 1;
         let at_ms = self.now_ms();
         let log = Arc::make_mut(&mut self.log);
@@ -63,11 +63,11 @@ impl EventLog {
     }
 
     /// Milliseconds since 1970.
-    pub(crate) fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         (self.clock)() / 1_000_000
     }
 
-    pub(crate) fn log(&self) -> Arc<VecDeque<Event>> {
+    pub fn log(&self) -> Arc<VecDeque<Event>> {
         self.log.clone()
     }
 }

@@ -46,7 +46,7 @@ impl HostFacts {
     }
 
     /// Describes the changes since an earlier reading.
-    pub(crate) fn changes_since(&self, before: &HostFacts) -> Vec<String> {
+    pub fn changes_since(&self, before: &HostFacts) -> Vec<String> {
         let mtu = (self.mtu != before.mtu).then(|| match (before.mtu, self.mtu) {
             (Some(before), Some(now)) => format!("the MTU of the underlay changed from {before} to {now}"),
             (None, Some(mtu)) => format!("the underlay address {} is back, with MTU {mtu}", self.address),

@@ -8,7 +8,7 @@ use super::projection::LocalHost;
 use crate::error::Error;
 
 /// The networks of a limit, by name where that is known.
-pub(crate) fn names(limit: &Limit, view: &View) -> Vec<String> {
+pub fn names(limit: &Limit, view: &View) -> Vec<String> {
     let mut names = Vec::from_iter(limit.networks().map(|id| written(id, view).to_string()));
     names.sort();
     names
@@ -19,7 +19,7 @@ fn written(id: NetworkId, view: &View) -> IdOrName<NetworkId> {
 }
 
 /// Explains why this host may not use a network. The other hosts enforce that by themselves.
-pub(crate) fn check(here: &LocalHost, view: &View, network: NetworkId) -> Result<(), Error> {
+pub fn check(here: &LocalHost, view: &View, network: NetworkId) -> Result<(), Error> {
     if here.limit.allows(network) {
         return Ok(());
     }

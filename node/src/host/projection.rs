@@ -209,8 +209,9 @@ pub fn dns_names(domain: &str, process: &str, ordinal: Option<u32>) -> Vec<Strin
     by_ordinal.into_iter().chain([by_process_type]).chain(by_app).collect()
 }
 
-#[cfg(test)]
-pub(crate) mod fixtures;
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used)]
+pub mod fixtures;
 #[cfg(test)]
 mod renewal_tests;
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub(super) struct OwnRecords {
 impl HostState {
     /// Takes note of the time and of the reconciler's progress, before any change. After a stall, this host does not act
     /// as a coordinator until its view is current again.
-    pub(crate) fn advance(&mut self, now: Instant, kernel: Arc<KernelStatus>) {
+    pub fn advance(&mut self, now: Instant, kernel: Arc<KernelStatus>) {
         self.now = now;
         self.resources.coordinators.detect_stall(now);
         if !Arc::ptr_eq(&self.kernel, &kernel) {
@@ -44,7 +44,7 @@ impl HostState {
     }
 
     /// Ends what has timed out. Call it every second.
-    pub(crate) fn tick(&mut self) {
+    pub fn tick(&mut self) {
         let now = self.now;
         // Releasing a member that was never built does not produce a new kernel status.
         self.finish_teardown();
@@ -58,18 +58,18 @@ impl HostState {
     }
 
     /// Whether an input has changed since the last update.
-    pub(crate) fn is_outdated(&self) -> bool {
+    pub fn is_outdated(&self) -> bool {
         self.is_outdated
     }
 
     /// Lets the changes so far reach the disk only. They take effect with the next change or tick.
-    pub(crate) fn defer_update(&mut self) {
+    pub fn defer_update(&mut self) {
         self.is_outdated = false;
     }
 
     /// Updates everything that is derived from the journal and the view. Returns the networks that have changed; the
     /// others are skipped.
-    pub(crate) fn update(&mut self) -> ChangedNetworks {
+    pub fn update(&mut self) -> ChangedNetworks {
         let mut changed = ChangedNetworks::default();
         if *self.here.links.vxlan != self.journal.host.paths.vxlan {
             self.here.links.vxlan = Arc::new(self.journal.host.paths.vxlan.clone());
@@ -269,7 +269,7 @@ impl HostState {
     }
 
     /// This host's record about itself.
-    pub(crate) fn host_record(&self) -> HostRecord {
+    pub fn host_record(&self) -> HostRecord {
         let (journal, relay) = (&self.journal, &self.settings.relay);
         HostRecord {
             counter: self.resources.ledger.counter_max,
@@ -292,7 +292,7 @@ impl HostState {
     }
 
     /// This host's records of its networks and members.
-    pub(crate) fn journal_records(&self) -> impl Iterator<Item = Record> {
+    pub fn journal_records(&self) -> impl Iterator<Item = Record> {
         let mut records = self.journal.initial_records();
         for record in &mut records {
             if let Record::Network(network, record) = record {

@@ -27,7 +27,7 @@ pub const NEEDS_BRIDGE: &str = "unless the container is also in a bridge network
                                 private network: add --network podman";
 
 /// The end of the path of a resolv.conf that Podman has written.
-pub(crate) const PODMAN_RESOLV_CONF: &str = "userdata/resolv.conf";
+pub const PODMAN_RESOLV_CONF: &str = "userdata/resolv.conf";
 
 /// A request to attach a container to a network.
 #[derive(Debug, Clone)]
@@ -42,7 +42,7 @@ pub struct AttachRequest {
 
 impl AttachRequest {
     /// The app given in the options, or else the app named after the container.
-    pub(crate) fn app(&self) -> Result<IdOrName<AppId>, Error> {
+    pub fn app(&self) -> Result<IdOrName<AppId>, Error> {
         self.options.app.clone().map_or_else(|| app_of_container(&self.container), Ok)
     }
 }
@@ -144,7 +144,7 @@ impl AttachOptions {
     }
 }
 
-pub(crate) fn web() -> ProcessType {
+pub fn web() -> ProcessType {
     "web".parse().expect("`web` is a process type")
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn web() -> ProcessType {
 ///
 /// # Errors
 /// The container's name is not a valid DNS label.
-pub(crate) fn app_of_container(container: &str) -> Result<IdOrName<AppId>, Error> {
+pub fn app_of_container(container: &str) -> Result<IdOrName<AppId>, Error> {
     container.to_ascii_lowercase().replace('.', "-").parse().map_err(|error| {
         Error::invalid(format!(
             "container {container} has no app, and its name is not a valid app name: {error}"

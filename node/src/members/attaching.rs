@@ -61,7 +61,7 @@ impl<K: Kernel> Members<K> {
 
     /// Undoes the attaches in progress, and refuses new ones. Otherwise the next agent would keep a ready member whose
     /// caller has seen an error.
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         if timeout_at(Instant::now() + STOP_TIMEOUT, self.pending.stop()).await.is_err() {
             tracing::warn!("an interrupted attach was not undone in time: its container may stay attached");
         }

@@ -136,7 +136,7 @@ fn ignored_options(journal: &Journal) -> Vec<Finding> {
 }
 
 /// The finding for a runtime's description of an option that has no effect.
-pub(crate) fn ignored_option(subject: &str, text: &str) -> Finding {
+pub fn ignored_option(subject: &str, text: &str) -> Finding {
     let fix = "correct or remove the option, and create the container or network again";
     Finding::warning("option-ignored", subject, text, fix).without_fix_in_message()
 }

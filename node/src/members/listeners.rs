@@ -70,7 +70,7 @@ impl Starts {
 }
 
 /// Whether a member is published as starting and as stopping. Only balancers and the catalog's readers need that.
-pub(crate) fn reports_start_and_stop(stable: &ReachableNames, view: &View, entry: &Entry) -> bool {
+pub fn reports_start_and_stop(stable: &ReachableNames, view: &View, entry: &Entry) -> bool {
     stable.concern(entry)
         || (entry.placement.is_none() && reading_hosts(view, entry.network).next().is_some())
 }
@@ -127,7 +127,7 @@ pub(super) async fn of_member<K: Kernel>(
 }
 
 /// Listeners as text. A server that has a socket for IPv4 and one for IPv6 appears once.
-pub(crate) fn written(all: &BTreeSet<Listener>) -> Vec<String> {
+pub fn written(all: &BTreeSet<Listener>) -> Vec<String> {
     let is_twin = |of: &Listener| {
         of.address == Ipv6Addr::UNSPECIFIED
             && all.contains(&Listener { address: Ipv4Addr::UNSPECIFIED.into(), ..*of })
@@ -136,7 +136,7 @@ pub(crate) fn written(all: &BTreeSet<Listener>) -> Vec<String> {
 }
 
 /// Asks the members' hosts for their listeners. Leaves out the members of hosts that do not say, such as those of 0.3.0.
-pub(crate) async fn ask(
+pub async fn ask(
     handle: &Handle,
     members: Vec<(HostId, MemberId)>,
 ) -> BTreeMap<MemberId, BTreeSet<Listener>> {

@@ -66,7 +66,7 @@ fn reallocate(local: &mut HostState, member: &MemberId, attempt: &mut Attempt) -
 ///
 /// # Errors
 /// Another member still has the ordinal.
-pub(crate) async fn claim_ordinal(handle: &Handle, member: MemberId, ordinal: u32) -> Result<(), Error> {
+pub async fn claim_ordinal(handle: &Handle, member: MemberId, ordinal: u32) -> Result<(), Error> {
     run_rounds(handle, move |local, attempt| ordinal_round(local, &member, ordinal, attempt)).await
 }
 

@@ -119,7 +119,7 @@ pub(super) fn successors<'v>(view: &'v View, entry: &Entry, leaving: &[Entry]) -
 }
 
 /// Whether a member's names resolve to a stable address.
-pub(crate) fn has_stable_address(view: &View, network: NetworkId, record: &MemberRecord) -> bool {
+pub fn has_stable_address(view: &View, network: NetworkId, record: &MemberRecord) -> bool {
     if record.discovery.plain {
         return false;
     }

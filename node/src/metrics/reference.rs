@@ -21,7 +21,7 @@ curl http://127.0.0.1:9479/metrics
 |---|---|---|
 ";
 
-pub(crate) fn page() -> String {
+pub fn page() -> String {
     let mut page = INTRODUCTION.to_owned();
     for family in FAMILIES {
         let labels = family.labels.join(", ");

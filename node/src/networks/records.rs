@@ -126,7 +126,7 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
 }
 
 /// Takes a network out of the runtimes of all hosts, unless a host keeps it or has members in it.
-pub(crate) fn remove_if_unused(local: &mut HostState, network: NetworkId) {
+pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
     if is_wanted(&local.view, network) {
         return;
     }
@@ -251,7 +251,7 @@ fn replace_network_record(local: &mut HostState, network: NetworkId, record: &Ne
 }
 
 /// Chooses the subnet for a network that no host publishes yet, avoiding `occupied` and the hosts' networks.
-pub(crate) fn new_subnet(
+pub fn new_subnet(
     local: &HostState,
     network: &IdOrName<NetworkId>,
     occupied: impl Iterator<Item = IpNet>,

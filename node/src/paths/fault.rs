@@ -7,7 +7,7 @@ use super::report::{PathDetail, PathKind};
 
 /// What is wrong with the path to a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PathFault {
+pub enum PathFault {
     /// Neither VXLAN nor a link reaches the host.
     Missing { what: String, fix: String },
     /// A port probe has failed, and no link has taken over.
@@ -21,19 +21,19 @@ pub(crate) enum PathFault {
 }
 
 /// What the probes of a path have shown.
-pub(crate) struct PathEvidence<'a> {
+pub struct PathEvidence<'a> {
     /// None from an agent without links, which has only VXLAN.
-    pub(crate) path: Option<&'a PathDetail>,
+    pub path: Option<&'a PathDetail>,
     /// Whether nothing, such as NAT, is known to keep VXLAN from reaching the host.
-    pub(crate) expects_vxlan: bool,
-    pub(crate) port_probe: Option<PortProbe>,
+    pub expects_vxlan: bool,
+    pub port_probe: Option<PortProbe>,
     /// Whether pings between members are lost.
-    pub(crate) is_silent: bool,
+    pub is_silent: bool,
 }
 
 impl PathEvidence<'_> {
     /// None if the path works as well as it can.
-    pub(crate) fn fault(&self, host: &HostId) -> Option<PathFault> {
+    pub fn fault(&self, host: &HostId) -> Option<PathFault> {
         let kind = self.path.map_or(PathKind::Vxlan, |path| path.kind);
         let what = self.path.and_then(|path| path.reason.clone()).unwrap_or_default();
         let fix = self.path.and_then(|path| path.hint.clone()).unwrap_or_default();

@@ -105,7 +105,7 @@ fn other_address_family(AgentState { view, here, .. }: &AgentState) -> Vec<Findi
 }
 
 /// A host that uses another port for VXLAN than this one.
-pub(crate) fn other_vxlan_port(state: &AgentState) -> Option<Finding> {
+pub fn other_vxlan_port(state: &AgentState) -> Option<Finding> {
     let port = state.here.vtep.port;
     let (id, host) = state.view.hosts_up().find(|(_, host)| host.records.host.port != port)?;
     let theirs = host.records.host.port;

@@ -34,7 +34,7 @@ impl Drop for OpenTap {
 }
 
 /// Keeps the TAP devices open that the reconciler has created.
-pub(crate) async fn carry_packets(handle: Handle, kernel: Arc<NetlinkKernel>, links: Links) {
+pub async fn carry_packets(handle: Handle, kernel: Arc<NetlinkKernel>, links: Links) {
     let (by_vni, devices) = watch::channel(BTreeMap::<u32, SharedTap>::new());
     links.set_sink(Box::new(move |vni, packets| {
         let written = devices.borrow().get(&vni).ok_or(Dropped::Network)?.get_ref().write(packets);

@@ -12,7 +12,7 @@ use crate::agent::{Registry, TICK};
 use crate::finding::{Finding, Impact};
 
 /// Why the port cannot be opened, and what to do.
-pub(crate) fn failure(address: SocketAddr, error: &io::Error) -> Finding {
+pub fn failure(address: SocketAddr, error: &io::Error) -> Finding {
     let what = format!("cannot listen on TCP {address} for hosts whose network blocks UDP: {error}");
     let fix = match error.kind() {
         io::ErrorKind::AddrNotAvailable => "set `relay.tcp_listen` to an address of this host",

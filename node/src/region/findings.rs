@@ -46,7 +46,7 @@ pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Find
 }
 
 /// Why the agent is not ready.
-pub(crate) fn not_ready(state: &AgentState, config: &Config) -> Option<Finding> {
+pub fn not_ready(state: &AgentState, config: &Config) -> Option<Finding> {
     cut_off(state, config).or_else(|| state.host.missing_underlay())
 }
 
@@ -110,7 +110,7 @@ fn with_last_host_advice(mut finding: Finding, state: &AgentState) -> Finding {
 
 /// Reports a problem if the agent has seeds but no other host has responded since the agent started. Such an agent has
 /// joined but is not ready, because the rest of the region may be running and unreachable from this host.
-pub(crate) fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<Finding> {
+pub fn seeds_unreachable(state: &AgentState, config: &Config) -> Option<Finding> {
     if !state.view.seeds_unreachable {
         return None;
     }

@@ -27,7 +27,7 @@ pub struct RouteCheck {
 }
 
 impl RouteCheck {
-    pub(crate) fn start(findings: &Findings) -> RouteCheck {
+    pub fn start(findings: &Findings) -> RouteCheck {
         let check = RouteCheck::default();
         let source = check.clone();
         findings.add(move |state, _| source.open_containers(state));

@@ -69,7 +69,7 @@ pub(super) struct ContainerRuntime {
 }
 
 /// Returns the task that updates the runtimes until the agent stops, and a handle to it.
-pub(crate) fn follow(
+pub fn follow(
     config: Arc<Config>,
     handle: Handle,
     findings: &Findings,

@@ -15,18 +15,18 @@ const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// The budget of one file. Flash cards wear out with the bytes written.
 #[derive(Debug, Default)]
-pub(crate) struct WriteBudget {
+pub struct WriteBudget {
     /// When the writes so far are paid off.
     paid_at: Option<Instant>,
 }
 
 impl WriteBudget {
     /// When the next write may happen, unless it may happen now.
-    pub(crate) fn blocked_until(&self, now: Instant) -> Option<Instant> {
+    pub fn blocked_until(&self, now: Instant) -> Option<Instant> {
         self.paid_at.filter(|paid_at| *paid_at > now + LEAD).map(|paid_at| paid_at - LEAD)
     }
 
-    pub(crate) fn spend(&mut self, bytes: usize, now: Instant) {
+    pub fn spend(&mut self, bytes: usize, now: Instant) {
         let cost = Duration::from_secs((bytes as u64 + OVERHEAD_BYTES) / BYTES_PER_SECOND);
         let start = self.paid_at.map_or(now, |paid_at| paid_at.max(now));
         self.paid_at = Some((start + cost).min(now + LEAD + WAIT_MAX));

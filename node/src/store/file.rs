@@ -30,7 +30,7 @@ pub fn write_whole(path: &Path, bytes: &[u8], mode: u32, replace: bool) -> io::R
 }
 
 /// Like [`write_whole`], for a public file that the agent and a command may write at the same time.
-pub(crate) fn write_shared(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_shared(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write_through(
         path.with_added_extension(format!("{:x}.new", rand::random::<u32>())),
         path,
@@ -68,12 +68,12 @@ pub(super) enum Durability {
 const IN_PLACE_BYTES_MAX: usize = 4096;
 
 /// Creates a directory that only its owner can read, unless it exists.
-pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
+pub fn create_directory(directory: &Path) -> io::Result<()> {
     create_directories(directory, 0o700)
 }
 
 /// Creates a directory and its missing parents, durably.
-pub(crate) fn create_directories(directory: &Path, mode: u32) -> io::Result<()> {
+pub fn create_directories(directory: &Path, mode: u32) -> io::Result<()> {
     let missing: Vec<&Path> = directory.ancestors().take_while(|path| !path.exists()).collect();
     DirBuilder::new().recursive(true).mode(mode).create(directory)?;
     missing.into_iter().try_for_each(sync_name)
@@ -81,7 +81,7 @@ pub(crate) fn create_directories(directory: &Path, mode: u32) -> io::Result<()> 
 
 /// Makes the creation, renaming or removal of `path` survive a power failure. Syncing a file does not do that: its name
 /// is a part of its directory (fsync(2)).
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+pub fn sync_name(path: &Path) -> io::Result<()> {
     // The directory may have been removed too.
     let directory = path.ancestors().skip(1).find(|directory| directory.exists());
     File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
@@ -142,12 +142,12 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Treats a missing file as removed.
-pub(crate) fn gone(removed: io::Result<()>) -> io::Result<()> {
+pub fn gone(removed: io::Result<()>) -> io::Result<()> {
     if_found(removed).map(drop)
 }
 
 /// Turns the error for a missing file into `None`.
-pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

@@ -52,7 +52,7 @@ impl HostRequest for FailureNotice {
 
 /// Watches the connections of this host's members. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct FailureWatch {
+pub struct FailureWatch {
     handle: Handle,
     /// The lasting failures by the host that has seen them, which may be this one, and when it last did.
     lasting: watch::Sender<BTreeMap<HostId, (Instant, Vec<FailedConnection>)>>,
@@ -94,7 +94,7 @@ impl FailureWatch {
     }
 
     /// Returns when the agent stops.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let (mut rounds, mut told) = (FailureRounds::default(), BTreeSet::new());
         let mut due = Instant::now() + PAUSE_MIN;
         loop {

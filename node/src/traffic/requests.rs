@@ -14,7 +14,7 @@ use crate::agent::{Handle, HostRequest, Registry};
 
 /// Report the traffic of your members in this network.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ReportTraffic(pub(crate) NetworkId);
+pub struct ReportTraffic(pub(crate) NetworkId);
 
 impl HostRequest for ReportTraffic {
     const NAME: &'static [&'static str] = &["diagnose", "traffic"];

@@ -197,7 +197,7 @@ pub struct RemoteHost {
 
 impl RemoteHost {
     /// What the probes have shown. Only hosts that VXLAN should reach get a port probe.
-    pub(crate) fn evidence(&self) -> PathEvidence<'_> {
+    pub fn evidence(&self) -> PathEvidence<'_> {
         PathEvidence {
             path: self.path.as_ref(),
             expects_vxlan: self.port_probe.is_some(),

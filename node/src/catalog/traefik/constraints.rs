@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 const MARKS: [&str; 3] = ["Label(", "LabelRegex(", ".Labels "];
 
 /// The keys of the labels that a command line or an environment refers to.
-pub(crate) fn referred_labels(texts: &[String]) -> BTreeSet<String> {
+pub fn referred_labels(texts: &[String]) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     for text in texts {
         for mark in MARKS {

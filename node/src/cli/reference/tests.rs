@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use crate::{api, cli, config, metrics};
+use crate::api;
+use crate::cli;
+use crate::config;
+use crate::metrics;
 
 const NOTE: &str = "<!-- `make reference` writes this page from the code. -->\n\n";
 

@@ -63,7 +63,7 @@ pub fn listen_step(to: &PathEnd, listeners: Option<&BTreeSet<Listener>>, ports: 
 }
 
 /// The servers behind an exposed service. `targets` is None if its host has not tried them.
-pub(crate) fn target_steps(to: &PathEnd, targets: Option<Vec<TargetState>>) -> Vec<Step> {
+pub fn target_steps(to: &PathEnd, targets: Option<Vec<TargetState>>) -> Vec<Step> {
     let kind = StepKind::Listen;
     let host = Some(&to.host);
     let Some(targets) = targets else {

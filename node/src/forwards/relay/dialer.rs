@@ -30,8 +30,8 @@ const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The pause while the queue of a Unix socket is full.
 const QUEUE_RETRY: Duration = Duration::from_millis(10);
 
-pub(crate) struct Dialer {
-    pub(crate) port: ForwardedPort,
+pub struct Dialer {
+    pub port: ForwardedPort,
     pub(super) faults: Arc<RecentFaults>,
     /// The name of the member.
     id: String,
@@ -46,7 +46,7 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub(crate) fn new(
+    pub fn new(
         id: &str,
         port: &ForwardedPort,
         name_server: Option<SocketAddr>,
@@ -82,7 +82,7 @@ impl Dialer {
         self.check_within(LOOKUP_TIMEOUT + 3 * OUTSIDE_TIMEOUT).await
     }
 
-    pub(crate) async fn check_within(&self, limit: Duration) -> Result<(), String> {
+    pub async fn check_within(&self, limit: Duration) -> Result<(), String> {
         if self.port.udp || !self.is_outside() {
             return self.check_name().await;
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// How long a fault is reported if nothing shows that it has passed.
 const MEMORY: Duration = Duration::from_secs(60);
 
-pub(crate) struct RecentFaults {
+pub struct RecentFaults {
     /// The name of the forward's member.
     id: String,
     print: fn(&str),
@@ -35,7 +35,7 @@ impl RecentFault {
 }
 
 impl RecentFaults {
-    pub(crate) fn new(id: &str, print: fn(&str)) -> RecentFaults {
+    pub fn new(id: &str, print: fn(&str)) -> RecentFaults {
         RecentFaults {
             id: id.to_owned(),
             print,
@@ -68,7 +68,7 @@ impl RecentFaults {
         *self.refusal.lock() = Some(RecentFault::new(limit));
     }
 
-    pub(crate) fn down_targets(&self) -> BTreeMap<String, String> {
+    pub fn down_targets(&self) -> BTreeMap<String, String> {
         self.targets
             .lock()
             .iter()
@@ -76,7 +76,7 @@ impl RecentFaults {
             .collect()
     }
 
-    pub(crate) fn refused(&self) -> Option<String> {
+    pub fn refused(&self) -> Option<String> {
         self.refusal.lock().as_ref()?.text_if_recent()
     }
 }

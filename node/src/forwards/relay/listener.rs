@@ -17,7 +17,7 @@ use crate::host::model::{ForwardedPort, PortAddress};
 const BACKLOG: i32 = 4096;
 
 /// Listens for `forward`. Replaces port 0 with the one that the kernel has chosen.
-pub(crate) fn on_host(port: &mut ForwardedPort, group: Option<u32>) -> Result<Socket, Error> {
+pub fn on_host(port: &mut ForwardedPort, group: Option<u32>) -> Result<Socket, Error> {
     listen_on_host(port, group)
         .map_err(|error| cannot_listen(port, &error).hint("choose another port or path with --listen"))
 }
@@ -40,7 +40,7 @@ fn listen_on_host(port: &mut ForwardedPort, group: Option<u32>) -> io::Result<So
 }
 
 /// Binds a port for `expose`, in the member's namespace. A TCP port refuses connections until it is opened.
-pub(crate) fn in_member(port: &ForwardedPort) -> Result<Socket, Error> {
+pub fn in_member(port: &ForwardedPort) -> Result<Socket, Error> {
     let PortAddress::Ip { port: number, .. } = port.listen else {
         return Err(cannot_listen(port, &io::ErrorKind::Unsupported.into()));
     };
@@ -50,7 +50,7 @@ pub(crate) fn in_member(port: &ForwardedPort) -> Result<Socket, Error> {
         .map_err(|error| cannot_listen(port, &error))
 }
 
-pub(crate) fn open(socket: &Socket) -> io::Result<()> {
+pub fn open(socket: &Socket) -> io::Result<()> {
     socket.listen(BACKLOG)
 }
 

@@ -27,13 +27,13 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// How many connections a process serves. Its ports share the limit.
 #[derive(Clone)]
-pub(crate) struct ConnectionLimit {
+pub struct ConnectionLimit {
     max: usize,
     room: Arc<Semaphore>,
 }
 
 impl ConnectionLimit {
-    pub(crate) fn new(command: ForwardCommand, is_stored: bool) -> ConnectionLimit {
+    pub fn new(command: ForwardCommand, is_stored: bool) -> ConnectionLimit {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into());
         let max = connections_max(command, is_stored, descriptors) as usize;
         ConnectionLimit { max, room: Arc::new(Semaphore::new(max)) }
@@ -53,7 +53,7 @@ struct TcpPort {
 }
 
 /// Returns only if the listener fails.
-pub(crate) async fn serve(socket: Socket, dialer: Dialer, limit: ConnectionLimit) -> io::Error {
+pub async fn serve(socket: Socket, dialer: Dialer, limit: ConnectionLimit) -> io::Error {
     let port = Arc::new(TcpPort { dialer, limit, failed_dial: Notify::new() });
     let Err(error) = port.serve(&socket).await;
     error

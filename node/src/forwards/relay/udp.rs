@@ -20,7 +20,7 @@ use super::datagrams::{ReceivedDatagram, UdpClient, receive, send};
 use super::dialer::Dialer;
 
 /// How many flows a process serves.
-pub(crate) const FLOWS_MAX: usize = 4096;
+pub const FLOWS_MAX: usize = 4096;
 /// How long a flow may be silent, as RFC 4787 recommends for NAT.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 /// The same while more than half of the flows are taken. Each DNS query takes one.
@@ -57,7 +57,7 @@ struct UdpPort {
 }
 
 /// Returns only if the listener fails.
-pub(crate) async fn serve(socket: Socket, dialer: Dialer, room: Arc<Semaphore>) -> io::Error {
+pub async fn serve(socket: Socket, dialer: Dialer, room: Arc<Semaphore>) -> io::Error {
     let listener = match UdpSocket::from_std(socket.into()) {
         Ok(listener) => listener,
         Err(error) => return error,

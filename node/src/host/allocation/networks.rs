@@ -146,7 +146,7 @@ impl Winner {
 
 /// The counter from which a host's settings lose to all others. With the highest counter, a host could fix a setting for
 /// good. The bound of a limited host leaves the other hosts room to overrule it.
-pub(crate) fn setting_counter_bound(is_limited: bool) -> u64 {
+pub fn setting_counter_bound(is_limited: bool) -> u64 {
     if is_limited { COUNTER_MAX / 2 } else { COUNTER_MAX / 4 * 3 }
 }
 

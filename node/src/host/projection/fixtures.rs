@@ -88,7 +88,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
     view
 }
 
-pub(crate) fn here() -> super::LocalHost {
+pub fn here() -> super::LocalHost {
     super::LocalHost {
         limit: Default::default(),
         links: Default::default(),

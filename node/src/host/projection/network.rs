@@ -185,11 +185,11 @@ fn addressed_peer(
 /// The records of a network's peers. Only peers belong in its tables: at any other address, the kernel may still have a
 /// former member.
 pub struct PeerRecords<'a> {
-    pub(crate) view: &'a View,
-    pub(crate) ledger: &'a Ledger,
-    pub(crate) id: NetworkId,
-    pub(crate) network: &'a Network,
-    pub(crate) changed: &'a ChangedMembers,
+    pub view: &'a View,
+    pub ledger: &'a Ledger,
+    pub id: NetworkId,
+    pub network: &'a Network,
+    pub changed: &'a ChangedMembers,
 }
 
 impl<'a> PeerRecords<'a> {

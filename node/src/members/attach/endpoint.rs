@@ -64,7 +64,7 @@ pub struct MemberSpec {
 
 impl MemberSpec {
     /// The current settings of a member.
-    pub(crate) fn of(entry: &Entry) -> MemberSpec {
+    pub fn of(entry: &Entry) -> MemberSpec {
         let Entry { container, process, ordinal, ordinal_chosen, ports, discovery, .. } = entry.clone();
         MemberSpec {
             container,
@@ -77,7 +77,7 @@ impl MemberSpec {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub fn check(&self) -> Result<(), Error> {
         check_naming(&self.container, self.ordinal, &self.ports)
     }
 

@@ -4,7 +4,7 @@ pub mod chain;
 pub mod containerd;
 mod findings;
 mod kubeconfig;
-pub mod pod;
+pub(crate) mod pod;
 mod pods;
 mod services;
 

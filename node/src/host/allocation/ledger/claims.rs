@@ -103,7 +103,7 @@ impl Claims {
     }
 
     /// The claims of all live members, including those that lost their address.
-    pub(crate) fn live(&self) -> impl Iterator<Item = &Claim> {
+    pub fn live(&self) -> impl Iterator<Item = &Claim> {
         self.addresses.values().flatten().filter(|claim| claim.state == ClaimState::Live)
     }
 
