@@ -1,4 +1,4 @@
-//! The agent's core: a small loop that owns the [state of this host](crate::host), and applies it to gossip, the disk,
+//! The agent's core: a small loop that owns the [state of this host](node_state::host), and applies it to gossip, the disk,
 //! the kernel and DNS.
 //!
 //! The loop knows no feature. A feature holds a [`Handle`], with which it reads snapshots, submits changes and asks

@@ -28,6 +28,8 @@ use axum::response::Response;
 use axum::{Extension, Router};
 use gossip::Identity;
 use netplumb::NetlinkKernel;
+use node_state::config::Config;
+use node_state::metrics::Metrics;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -54,9 +56,7 @@ pub use v1::traffic::{MemberTraffic, TrafficCounters};
 
 use crate::agent::AgentState;
 use crate::assembly::Features;
-use crate::config::Config;
 use crate::connections::{Limit, serve};
-use crate::metrics::Metrics;
 use crate::store::{DirStore, gone};
 use connections::limit_puts;
 use problem::{method_not_allowed, path_not_found};
@@ -172,8 +172,11 @@ async fn add_deprecated_fields(response: Response) -> Response {
     let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     let mut value = serde_json::from_slice(&bytes).unwrap_or_default();
     head.headers.remove(header::CONTENT_LENGTH);
-    let body =
-        if crate::text::deprecated::add_fields(&mut value) { value.to_string().into() } else { bytes.into() };
+    let body = if node_state::text::deprecated::add_fields(&mut value) {
+        value.to_string().into()
+    } else {
+        bytes.into()
+    };
     Response::from_parts(head, body)
 }
 

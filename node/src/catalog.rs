@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use netplumb::engine::EngineClient;
+use node_state::config::Config;
 
 pub(crate) use self::local::LocalCatalog;
 pub use self::local::{LocalContainer, NamespaceOwner};
@@ -39,7 +40,6 @@ pub(crate) use self::proxies::wait_for_proxies;
 pub(crate) use self::readers::reading_hosts;
 pub(crate) use self::shared::Catalog;
 use crate::agent::{Handle, Registry};
-use crate::config::Config;
 use crate::store::gone;
 
 /// Starts answering other hosts.

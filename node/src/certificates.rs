@@ -26,6 +26,10 @@ use gossip::trust::certificate::{CertificateDer, Validity, all_from_pem_file, fi
 use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::finding::{Finding, Impact};
+use node_state::text::duration;
 use parking_lot::Mutex;
 
 pub use self::issuer::{InvitationTerms, Issuer, NewInvitation};
@@ -33,11 +37,7 @@ pub(crate) use self::names::HostNames;
 use self::readmission::WaitingHosts;
 pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};
 use crate::agent::{Handle, Registry};
-use crate::config::Config;
-use crate::error::Error;
-use crate::finding::{Finding, Impact};
 use crate::store::write_shared;
-use crate::text::duration;
 
 /// The name of the CA's key file.
 pub const CA_KEY: &str = "ca.key";

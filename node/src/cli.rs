@@ -40,13 +40,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use node_state::config::DEFAULT_SOCKET;
+use node_state::error::Error;
+use node_state::text::quotable;
 
 use crate::api;
 use crate::client::Client;
-use crate::config::DEFAULT_SOCKET;
-use crate::error::Error;
 use crate::runtimes::{cni, hook, netavark};
-use crate::text::quotable;
 
 /// Private networks for containers, without a controller.
 #[derive(Debug, Parser)]

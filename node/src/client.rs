@@ -9,12 +9,12 @@ use std::time::Duration;
 use gossip::id::{IdOrName, NetworkId};
 use hyper::body::Bytes;
 use hyper::{Method, Response};
+use node_state::error::{Error, ErrorKind, Problem};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use self::http::{RequestError, segment};
-use crate::error::{Error, ErrorKind, Problem};
 use crate::members::attach::{AttachOptions, AttachResponse};
 
 /// How long a request may take. Every timeout inside the agent is shorter.
@@ -203,7 +203,7 @@ impl Client {
 
     /// `warren up` manages only the agent at the default socket.
     fn start_hint(&self) -> &'static str {
-        if self.socket == std::path::Path::new(crate::config::DEFAULT_SOCKET) {
+        if self.socket == std::path::Path::new(node_state::config::DEFAULT_SOCKET) {
             "start it with `warren up`; a machine that is in no region needs `warren up TOKEN` to join one"
         } else {
             "start it with `warren agent`, or pass its socket with --socket"
@@ -236,10 +236,10 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {
 #[cfg(test)]
 mod tests {
     use axum::Json;
+    use node_state::host::projection::fixtures;
     use serde_json::Value;
 
     use super::*;
-    use crate::host::projection::fixtures;
     use crate::members::attach::Netns;
 
     #[tokio::test]

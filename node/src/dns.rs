@@ -21,6 +21,11 @@ use gossip::View;
 use gossip::id::{MemberId, Name, NetworkId};
 use gossip::record::MemberState;
 use netplumb::state::NetnsRef;
+use node_state::config::Dns;
+use node_state::error::{Error, ErrorKind};
+use node_state::host::allocation::{ChangedNetworks, Ledger};
+use node_state::host::model::{Entry, Journal};
+use node_state::host::projection::HiddenNames;
 use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -33,11 +38,6 @@ use self::resolv_conf::ResolvConfs;
 pub use self::resolv_conf::{fallbacks, remove_name_server};
 pub use self::stable::{ReachableNames, StableScope};
 use self::zones::Zones;
-use crate::config::Dns;
-use crate::error::{Error, ErrorKind};
-use crate::host::allocation::{ChangedNetworks, Ledger};
-use crate::host::model::{Entry, Journal};
-use crate::host::projection::HiddenNames;
 
 /// How long queries wait for the region's records after a start. The persisted view may lack new members, and many
 /// clients do not repeat a query after NXDOMAIN.

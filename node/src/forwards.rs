@@ -16,6 +16,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::id::{HostId, MemberId};
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::finding::Finding;
+use node_state::host::HostState;
+use node_state::host::model::{Forward, ItemFile, ItemId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -26,11 +31,6 @@ pub use self::report::ForwardRow;
 use self::status::{ForwardStatus, StatusFile, remove_sockets};
 use crate::agent::{AgentState, Handle, Registry, TICK, interval, lost_at_restart};
 use crate::catalog::{LocalCatalog, exposed};
-use crate::config::Config;
-use crate::error::Error;
-use crate::finding::Finding;
-use crate::host::HostState;
-use crate::host::model::{Forward, ItemFile, ItemId};
 use crate::networks::records::is_removed;
 
 /// The longest pause between two attempts to start a stored forward.

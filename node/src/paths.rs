@@ -1,6 +1,6 @@
 //! The paths to other hosts: their probes, the links to hosts that VXLAN cannot reach, and the packets on those.
 //!
-//! The [projection](crate::host::projection::LinkUse) chooses between VXLAN and a link. The
+//! The [projection](node_state::host::projection::LinkUse) chooses between VXLAN and a link. The
 //! [transport](gossip::quic::Links) chooses between a direct link and a relay.
 
 pub mod echoes;
@@ -28,6 +28,9 @@ use gossip::id::HostId;
 use gossip::quic::{LinkPlan, Links};
 use gossip::trust::TrustStore;
 use netplumb::kernel::Kernel;
+use node_state::config::{Config, seed};
+use node_state::host::HostState;
+use node_state::metrics::Samples;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -41,9 +44,6 @@ use self::ports::PortProbes;
 use self::report::{PathDetail, PathKind};
 use self::tunnels::Tunnels;
 use crate::agent::{AgentState, Handle, HostRequest, Registry};
-use crate::config::{Config, seed};
-use crate::host::HostState;
-use crate::metrics::Samples;
 
 /// Shortest time between two plans.
 const PLAN_PAUSE: Duration = Duration::from_millis(50);

@@ -21,6 +21,11 @@ use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
 use gossip::{Identity, Wire};
 use netplumb::kernel::Kernel;
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::host::model::{ItemFile, ItemId};
+use node_state::host::{EventKind, HostState};
+use node_state::text::count;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -32,12 +37,7 @@ pub(crate) use revocation::expel;
 
 use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use crate::certificates::HostNames;
-use crate::config::Config;
-use crate::error::Error;
-use crate::host::model::{ItemFile, ItemId};
-use crate::host::{EventKind, HostState};
 use crate::store::Store;
-use crate::text::count;
 
 /// How often to repeat the warning that no other host is responding.
 const ISOLATION_WARNING: Duration = Duration::from_secs(60);

@@ -15,6 +15,14 @@ use gossip::trust::key::SigningKey;
 use gossip::trust::statement::Signed;
 use gossip::trust::{Trust, TrustStore};
 use netplumb::kernel::Kernel;
+use node_state::error::{Error, ErrorKind};
+use node_state::host::model::{ItemFile, ItemId};
+use node_state::host::policy::{
+    EditStamp, Policy, PolicyEdit, RULES_MAX, RULES_WAIT, RuleMode, RuleStanding, Rulebook,
+};
+use node_state::host::{EventKind, HostState};
+use node_state::metrics::Samples;
+use node_state::text::count;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -25,15 +33,7 @@ use crate::agent::{
     lost_at_restart, old_hosts,
 };
 use crate::certificates::Certificates;
-use crate::error::{Error, ErrorKind};
-use crate::host::model::{ItemFile, ItemId};
-use crate::host::policy::{
-    EditStamp, Policy, PolicyEdit, RULES_MAX, RULES_WAIT, RuleMode, RuleStanding, Rulebook,
-};
-use crate::host::{EventKind, HostState};
-use crate::metrics::Samples;
 use crate::networks::allocate::{Blocked, run_rounds};
-use crate::text::count;
 
 /// Maximum number of networks with rules. Their list has to fit into one response.
 const NETWORKS_MAX: usize = 10_000;

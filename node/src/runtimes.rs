@@ -18,7 +18,7 @@ pub mod watch;
 
 use std::io::Write as _;
 
-use crate::text::printable;
+use node_state::text::printable;
 
 /// Prints a plugin's warning to standard error. Podman shows it to its user, and CNI runtimes log it.
 fn warn(text: &str) {

@@ -19,9 +19,8 @@ use gossip::id::{HostId, IdOrName, IfnamePrefix, NetworkId};
 use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
-
-use crate::host::Event;
-use crate::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
+use node_state::host::Event;
+use node_state::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
 
 pub use budget::WriteBudget;
 pub use directory::{

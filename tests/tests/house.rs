@@ -137,8 +137,8 @@ fn io_happens_only_in_the_files_that_may_do_it() {
 #[test]
 fn only_the_writers_of_readiness_use_its_flags() {
     let allowed = [
-        "node/src/host/projection/readiness.rs",
-        "node/src/host/model/journal.rs",
+        "node/state/src/host/projection/readiness.rs",
+        "node/state/src/host/model/journal.rs",
         "node/src/members/drain.rs",
         "node/src/forwards.rs",
         "node/src/members/reservations.rs",

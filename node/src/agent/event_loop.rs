@@ -7,6 +7,8 @@ use std::time::Duration;
 use gossip::record::{HostRecord, Key, Record};
 use gossip::{Change, Gossip, PublishErrors};
 use netplumb::kernel::Kernel;
+use node_state::host::model::{Item, ItemId, Journal};
+use node_state::host::{Event, HostState, KernelStatus, Target};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -16,8 +18,6 @@ use super::persist::{JournalWriter, persist, save_events};
 use super::reconcile::reconcile;
 use super::snapshot::AgentState;
 use crate::dns::{DnsService, ReachableNames};
-use crate::host::model::{Item, ItemId, Journal};
-use crate::host::{Event, HostState, KernelStatus, Target};
 use crate::store::Store;
 
 /// The interval of periodic work.

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use node_state::error::Error;
+use node_state::finding::{Finding, ranked};
+use node_state::host::allocation::Ledger;
+use node_state::metrics::Samples;
 use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::snapshot::AgentState;
-use crate::error::Error;
-use crate::finding::{Finding, ranked};
-use crate::host::allocation::Ledger;
-use crate::metrics::Samples;
 
 type FindingSource = Box<dyn Fn(&AgentState, &Ledger) -> Vec<Finding> + Send + Sync>;
 

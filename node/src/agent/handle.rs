@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use gossip::Gossip;
 use gossip::id::{HostId, Region};
+use node_state::error::Error;
+use node_state::host::model::ItemId;
+use node_state::host::{HostState, KernelStatus};
+use node_state::metrics::Metrics;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -13,10 +17,6 @@ use super::persist::JournalStatus;
 use super::requests::{HostRequest, encode};
 use super::snapshot::AgentState;
 use crate::dns::DnsService;
-use crate::error::Error;
-use crate::host::model::ItemId;
-use crate::host::{HostState, KernelStatus};
-use crate::metrics::Metrics;
 
 /// Time limit for a write to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::record::MemberState;
+use node_state::host::Event;
+use node_state::host::model::{Item, ItemFile, ItemId, Journal};
+use node_state::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::host::Event;
-use crate::host::model::{Item, ItemFile, ItemId, Journal};
-use crate::metrics::Metrics;
 use crate::store::{Store, WriteBudget};
 
 /// The initial and maximum delay before a failed write is retried.
@@ -196,9 +196,10 @@ async fn put<S: Store>(store: &S, item: &Item) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use node_state::host::model::Entry;
+    use node_state::host::projection::fixtures::entry;
+
     use super::*;
-    use crate::host::model::Entry;
-    use crate::host::projection::fixtures::entry;
     use crate::store::MemoryStore;
 
     /// A journal and the channels to the task that writes it.
@@ -304,7 +305,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn events_are_saved_once_the_disk_has_space_and_their_numbers_continue() {
-        use crate::host::{EventKind, EventLog};
+        use node_state::host::{EventKind, EventLog};
         let store = crate::store::MemoryStore::default();
         let start = || {
             let mut events = EventLog::new(Arc::new(|| 0), store.load().unwrap().events);

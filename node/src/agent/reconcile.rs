@@ -7,13 +7,12 @@ use std::time::Duration;
 use gossip::id::MemberId;
 use netplumb::kernel::{Kernel, Location};
 use netplumb::{Reconciler, Report};
+use node_state::error::Error;
+use node_state::host::projection::DisplayNames;
+use node_state::host::{KernelStatus, Target};
+use node_state::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::error::Error;
-use crate::host::projection::DisplayNames;
-use crate::host::{KernelStatus, Target};
-use crate::metrics::Metrics;
 
 /// Time between two audits.
 const AUDIT_PERIOD: Duration = Duration::from_secs(30);

@@ -7,6 +7,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use gossip::id::HostId;
 use gossip::{Limit, NodeRequest};
+use node_state::host::allocation::{AllocationRequest, AllocationResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -14,7 +15,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::findings::Findings;
-use crate::host::allocation::{AllocationRequest, AllocationResponse};
 
 /// A request from one agent to another.
 pub trait HostRequest: Serialize + DeserializeOwned + Send + 'static {

@@ -7,16 +7,16 @@ use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::Key;
 use netplumb::state::Desired;
+use node_state::host::allocation::Ledger;
+use node_state::host::model::Journal;
+use node_state::host::policy::{RuleStanding, RuleSync};
+use node_state::host::projection::LocalHost;
+use node_state::host::{ClockStanding, Event, HostFacts, HostState, Standing};
 use resolver::Zone;
 use tokio::time::Instant;
 
 use crate::dns::NamespaceNames;
 use crate::dns::ReachableNames;
-use crate::host::allocation::Ledger;
-use crate::host::model::Journal;
-use crate::host::policy::{RuleStanding, RuleSync};
-use crate::host::projection::LocalHost;
-use crate::host::{ClockStanding, Event, HostFacts, HostState, Standing};
 
 /// The state of a running agent at one moment.
 #[derive(Clone)]

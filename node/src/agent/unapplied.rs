@@ -5,12 +5,12 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use node_state::finding::{Finding, Impact};
+use node_state::text::count;
 use rustix::fs::OFlags;
 
 use super::handle::Handle;
 use super::snapshot::AgentState;
-use crate::finding::{Finding, Impact};
-use crate::text::count;
 
 /// If ordinary users have fewer blocks left, the disk may be full.
 const FEW_BLOCKS: u64 = 64;

@@ -6,10 +6,10 @@ use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use node_state::error::Error;
 use tokio::sync::Semaphore;
 
 use super::problem::Rejection;
-use crate::error::Error;
 
 /// Middleware that rejects PUT requests when no permit is free. An attach can take seconds; without this limit, many of
 /// them at once would take every connection, and no other request would get through.

@@ -8,12 +8,12 @@ use aide::operation::{ParamLocation, add_parameters, parameters_from_schema, set
 use axum::extract::{self, FromRequest, FromRequestParts, OptionalFromRequest, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
+use node_state::error::Error;
 use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
 
 use super::openapi;
 use super::problem::Rejection;
-use crate::error::Error;
 
 /// Path parameters.
 pub(crate) struct Path<T>(pub T);

@@ -10,12 +10,12 @@ use aide::openapi::{
 };
 use aide::transform::TransformOperation;
 use axum::http::StatusCode;
+use node_state::error::{ErrorKind, Problem};
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde::Serialize;
 
 use super::{ApiState, problem};
-use crate::error::{ErrorKind, Problem};
 
 /// An OpenAPI document.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -25,7 +25,7 @@ pub struct Description(#[schemars(with = "serde_json::Map<String, serde_json::Va
 impl fmt::Display for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut description = serde_json::to_value(self).map_err(|_| fmt::Error)?;
-        crate::text::deprecated::add_fields(&mut description);
+        node_state::text::deprecated::add_fields(&mut description);
         f.write_str(&serde_json::to_string_pretty(&description).map_err(|_| fmt::Error)?)
     }
 }

@@ -21,6 +21,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::Html;
 use gossip::id::NetworkId;
+use node_state::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -32,7 +33,6 @@ use super::v1::map::network_map;
 use super::v1::status::status_of;
 use super::v1::{diagnose, find};
 use crate::api::problem::Rejection;
-use crate::error::Error;
 use crate::traffic::{Edge, TrafficMap};
 use scene::Scene;
 
@@ -186,7 +186,7 @@ pub(super) async fn page(
 #[serde(deny_unknown_fields)]
 pub(super) struct EdgeQuery {
     /// The edge's network.
-    #[schemars(with = "crate::text::schema::NetworkId")]
+    #[schemars(with = "node_state::text::schema::NetworkId")]
     network: NetworkId,
     /// The app that connects, as the map names it.
     from: String,

@@ -5,9 +5,9 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use node_state::error::{Error, ErrorKind, Problem};
 
 use super::{BODY_BYTES_MAX, RULES_BYTES_MAX};
-use crate::error::{Error, ErrorKind, Problem};
 
 /// The media type of a problem.
 pub(super) const JSON: &str = "application/problem+json";

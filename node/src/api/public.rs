@@ -10,15 +10,15 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use netplumb::Kernel as _;
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::host::projection;
+use node_state::text::printable;
 
 use super::ApiState;
 use super::problem::misdirected;
 use crate::api::problem::Rejection;
-use crate::config::Config;
-use crate::error::Error;
-use crate::host::projection;
 use crate::region::not_ready;
-use crate::text::printable;
 
 /// The media type of OpenMetrics.
 pub(super) const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
+use node_state::text::markdown::{cell, sentences};
 use serde_json::Value;
 
 use super::routes::describe;
-use crate::text::markdown::{cell, sentences};
 
 const INTRODUCTION: &str = "\
 # HTTP API

@@ -6,6 +6,7 @@ use aide::transform::TransformOperation;
 use axum::Json;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
+use node_state::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
 
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
@@ -14,7 +15,6 @@ use super::v1::{
     reset, rotate_keys, rules, status, traffic,
 };
 use super::{ApiState, openapi, page};
-use crate::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied, Timeout, Unavailable};
 
 const HTML: &str = "text/html; charset=utf-8";
 const PLAIN: &str = "text/plain; charset=utf-8";

@@ -8,14 +8,14 @@ use gossip::Liveness;
 use gossip::record::MemberState;
 use gossip::testing::{MemoryNetwork, Tampering, TamperingWire, identity};
 use netplumb::MemoryKernel;
+use node_state::host::model::Entry;
+use node_state::host::projection::StableName;
+use node_state::host::projection::fixtures::{entry, pn, view};
 use tokio::time::{advance, sleep, timeout};
 
 use super::Agent;
 use super::fixtures::{address, agent, agent_on, agent_with, call, config, kernel, reports, reports_no};
 use crate::agent::{AgentState, TICK};
-use crate::host::model::Entry;
-use crate::host::projection::StableName;
-use crate::host::projection::fixtures::{entry, pn, view};
 use crate::members::attach::Balance;
 use crate::store::MemoryStore;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use gossip::id::{AppId, NetworkId};
 use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
+use node_state::config::Config;
 use tokio::time::{Instant, sleep};
 
 use super::{Agent, Environment, start};
-use crate::config::Config;
 use crate::dns::NoDnsSockets;
 use crate::members::attach::{AttachOptions, AttachRequest, Netns};
 use crate::store::Store;

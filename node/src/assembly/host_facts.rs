@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use gossip::WallClock;
 use netplumb::kernel::Kernel;
+use node_state::config::{Config, Underlay};
+use node_state::error::Error;
+use node_state::finding::Finding;
+use node_state::host::HostFacts;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::Handle;
 use crate::certificates::Certificates;
-use crate::config::{Config, Underlay};
-use crate::error::Error;
-use crate::finding::Finding;
-use crate::host::HostFacts;
 
 /// Longest time between two readings.
 const INTERVAL: Duration = Duration::from_secs(10);

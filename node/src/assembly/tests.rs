@@ -8,16 +8,16 @@ use gossip::id::{IdOrName, NetworkId};
 use gossip::record::MemberState;
 use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
+use node_state::config::Config;
+use node_state::error::ErrorKind;
+use node_state::host::EventKind;
+use node_state::host::model::{Entry, Item};
+use node_state::host::projection::fixtures::entry;
 use tokio::time::{Instant, timeout};
 
 use super::Agent;
 use super::fixtures::{address, agent, agent_with, call, config, kernel};
 use crate::agent::AgentState;
-use crate::config::Config;
-use crate::error::ErrorKind;
-use crate::host::EventKind;
-use crate::host::model::{Entry, Item};
-use crate::host::projection::fixtures::entry;
 use crate::members::attach::{AttachRequest, EndpointBinding, MemberSpec};
 use crate::store::{MemoryStore, Store as _};
 

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
 
+use node_state::host::model::RuntimeLabels;
 use serde::{Deserialize, Serialize};
-
-use crate::host::model::RuntimeLabels;
 
 /// The most that the keys and values of a container's shared labels may take, in bytes.
 pub const LABEL_BYTES_MAX: usize = 16 * 1024;

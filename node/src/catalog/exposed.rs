@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blake2::{Blake2s256, Digest as _};
+use node_state::error::Error;
+use node_state::host::model::{Entry, Forward, PortAddress};
 
 use super::description::{ContainerDescription, ExposedPort, LABEL_BYTES_MAX, label_bytes};
 use super::local::{LocalContainer, NamespaceOwner};
-use crate::error::Error;
-use crate::host::model::{Entry, Forward, PortAddress};
 
 /// The errors quote no label, because it may hold a password.
 pub fn check_labels(forward: &Forward) -> Result<(), Error> {

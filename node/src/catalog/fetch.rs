@@ -9,6 +9,7 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
 use gossip::view::Host;
 use gossip::{Ability, Limit, View};
+use node_state::host::HostState;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -19,7 +20,6 @@ use super::readers::members_of;
 use super::shared::Catalog;
 use super::sources::{LabelSource, SourceFault};
 use crate::agent::AgentState;
-use crate::host::HostState;
 use crate::store::{gone, write_whole};
 
 /// A file in the run directory. Labels may hold password hashes, so they never reach a disk.

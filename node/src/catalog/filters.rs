@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use node_state::error::Error;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::description::HealthStatus;
 use super::documents::network_id;
 use super::listing::ListedContainer;
-use crate::error::Error;
 
 pub(super) const CONTAINER_FILTERS: &[&str] = &["health", "id", "label", "name", "network", "status"];
 pub(super) const NETWORK_FILTERS: &[&str] = &["driver", "id", "name", "scope"];

@@ -3,6 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::HostId;
+use node_state::config::CatalogSettings;
+use node_state::finding::{Finding, Impact};
+use node_state::host::projection::Readiness;
+use node_state::text::some_names;
 
 use super::listing::{ListedContainer, Listing, Omission};
 use super::readers::{members_of, reading_hosts};
@@ -11,10 +15,6 @@ use super::sources::SourceFault;
 use super::traefik::config::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::traefik::conflicts;
 use crate::agent::AgentState;
-use crate::config::CatalogSettings;
-use crate::finding::{Finding, Impact};
-use crate::host::projection::Readiness;
-use crate::text::some_names;
 
 /// Why something is not listed, for people.
 pub(super) struct ListingAdvice {

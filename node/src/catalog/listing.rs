@@ -7,14 +7,14 @@ use std::sync::Arc;
 use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord};
+use node_state::host::allocation::{Ledger, MemberKey};
+use node_state::host::model::RuntimeLabels;
+use node_state::host::projection::Readiness;
 
 use super::description::{ContainerDescription, HealthStatus, Withholding};
 use super::sources::{LabelSource, SourceFault};
 use super::traefik::config::{TraefikConfig, TraefikContainer};
 use super::traefik::separation::added_labels;
-use crate::host::allocation::{Ledger, MemberKey};
-use crate::host::model::RuntimeLabels;
-use crate::host::projection::Readiness;
 
 /// The containers in the networks of this host's readers.
 #[derive(Default, PartialEq)]

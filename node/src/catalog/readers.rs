@@ -8,12 +8,12 @@ use gossip::View;
 use gossip::id::{HostId, NetworkId};
 use gossip::record::MemberState;
 use gossip::view::Host;
+use node_state::host::model::{Entry, Journal};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::filters::DockerFilters;
 use super::listing::{ListedContainer, Listing};
-use crate::host::model::{Entry, Journal};
 
 /// How long a container without a stream of events counts as a reader after its last call.
 const READER_TIMEOUT: Duration = Duration::from_secs(600);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, MemberId};
 use gossip::record::{MemberRecord, MemberState};
+use node_state::host::allocation::MemberKey;
+use node_state::text::{schema, some_names};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +17,6 @@ use super::local::LocalContainer;
 use super::readers::reading_hosts;
 use super::shared::Catalog;
 use crate::agent::AgentState;
-use crate::host::allocation::MemberKey;
-use crate::text::{schema, some_names};
 
 const SETUP: &str = "a network in common with it, the mount /run/warren/catalog:/catalog, and the endpoint unix:///catalog/docker.sock";
 

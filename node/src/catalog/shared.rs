@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gossip::id::HostId;
+use node_state::config::{CatalogSettings, Config};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -12,7 +13,6 @@ use super::listing::Listing;
 use super::local::LocalCatalog;
 use super::readers::Readers;
 use crate::agent::{FindingSlot, Handle};
-use crate::config::{CatalogSettings, Config};
 
 /// The catalog of one host.
 pub struct Catalog {

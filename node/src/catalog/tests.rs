@@ -5,14 +5,14 @@ use std::time::Duration;
 use gossip::Liveness;
 use gossip::id::HostId;
 use gossip::record::MemberState;
+use node_state::host::model::Entry;
+use node_state::host::projection::fixtures::{entry, pn, view};
 use tokio::time::Instant;
 
 use super::description::{ContainerDescription, MemberDescription};
 use super::listing::{Listing, Omission};
 use super::local::Descriptions;
 use super::sources::{LabelSource, SourceFault};
-use crate::host::model::Entry;
-use crate::host::projection::fixtures::{entry, pn, view};
 
 fn member(number: u8) -> Entry {
     entry(number, MemberState::Ready)

@@ -10,9 +10,9 @@ use gossip::trust::Trust;
 use gossip::trust::authority::Authority;
 use gossip::trust::certificate::{Validity, all_from_pem_file, from_pem_file, to_pem};
 use gossip::trust::key::SigningKey;
+use node_state::error::Error;
 
 use crate::certificates;
-use crate::error::Error;
 use crate::store::{self, write_whole};
 
 /// How long the CA certificate of a region is valid: ten years.
@@ -127,8 +127,9 @@ fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result<(), Error>
 
 #[cfg(test)]
 mod tests {
+    use node_state::error::ErrorKind;
+
     use super::*;
-    use crate::error::ErrorKind;
     use std::fs;
     use std::io::Read as _;
     use std::os::unix::fs::PermissionsExt as _;

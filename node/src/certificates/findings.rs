@@ -8,14 +8,14 @@ use gossip::liveness::Liveness;
 use gossip::trust::Trust;
 use gossip::view::FIRST_RELEASE;
 use netplumb::netlink::has_carrier;
+use node_state::config::Config;
+use node_state::finding::{Finding, Impact};
+use node_state::host::ClockStanding;
+use node_state::text::{count, duration};
 
 use super::holders::{awaiting_renewal, host_certificates};
 use super::{Certificates, expiry};
 use crate::agent::AgentState;
-use crate::config::Config;
-use crate::finding::{Finding, Impact};
-use crate::host::ClockStanding;
-use crate::text::{count, duration};
 
 /// `name_refused` is the reason for which another host has just refused this host's name.
 pub(super) fn all(

@@ -7,8 +7,7 @@ use gossip::id::HostId;
 use gossip::invitation::JoinRefused;
 use gossip::trust::key::VerifyingKey;
 use gossip::view::HostRecords;
-
-use crate::host::HostState;
+use node_state::host::HostState;
 
 /// The owners of host names, as this host knows them.
 pub(crate) struct HostNames<'a> {

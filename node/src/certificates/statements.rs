@@ -9,8 +9,7 @@ use gossip::trust::certificate::{CertificateDer, Validity};
 use gossip::trust::key::VerifyingKey;
 use gossip::trust::statement::{Authorities, Revocation, Signed};
 use gossip::trust::{REVOCATIONS_MAX, Statements, Trust};
-
-use crate::error::Error;
+use node_state::error::Error;
 
 /// Maximum number of issuers. During a rotation the signed list contains two certificates per issuer, and the list must
 /// fit into a frame.

@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
+use node_state::error::Error;
+
 use super::config::ConfigArgs;
 use crate::certificates;
 use crate::daemon::last_start;
 use crate::daemon::log::LogArgs;
 use crate::daemon::process::{check_underlay, start};
 use crate::daemon::service;
-use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
 #[command(

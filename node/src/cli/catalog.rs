@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use node_state::error::Error;
+
 use super::output::Output;
 use crate::catalog::report::CatalogRow;
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
 #[command(

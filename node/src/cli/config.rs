@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::config::{Config, FindAddress};
-use crate::error::{Error, ErrorKind};
+use node_state::config::{Config, FindAddress};
+use node_state::error::{Error, ErrorKind};
+
 use crate::region::address;
 
 #[derive(Debug, clap::Args)]
@@ -34,7 +35,7 @@ impl ConfigArgs {
 
     /// Like [`load`](Self::load), with another way to find the address.
     pub fn load_with(&self, find_address: FindAddress<'_>) -> Result<Config, Error> {
-        Config::load(self.config.as_deref(), crate::text::environment(), &self.overrides, find_address)
+        Config::load(self.config.as_deref(), node_state::text::environment(), &self.overrides, find_address)
             .map_err(|e| Error { kind: ErrorKind::Invalid, ..e.context("configuration").into() })
     }
 }

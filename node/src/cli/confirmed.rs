@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
+use node_state::text::count;
+
 use crate::api::Confirmed;
-use crate::text::count;
 
 /// `what`, followed by the number of hosts, and a line for each host that is missing.
 pub fn lines(what: &str, Confirmed { applied, missing }: &Confirmed) -> Vec<String> {

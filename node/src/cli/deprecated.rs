@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use gossip::id::{AppId, NetworkId, ProcessType};
 use gossip::port::Port;
+use node_state::error::Error;
 use serde_json::json;
 
 use super::docker::DockerHost;
@@ -13,7 +14,6 @@ use super::output::Output;
 use super::show::{self, DnsLsArgs};
 use crate::api::{NetworkRow, Status};
 use crate::client::{Client, block_on};
-use crate::error::Error;
 use crate::runtimes::docker::engine::NETWORK;
 
 #[derive(Debug, Subcommand)]

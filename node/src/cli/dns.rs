@@ -3,13 +3,13 @@
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use node_state::error::Error;
 
 use super::output::Output;
 use super::show::{self, DnsLsArgs};
 use crate::api::Lookup;
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::error::Error;
 
 #[derive(Debug, Subcommand)]
 pub enum DnsCommand {

@@ -13,6 +13,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::identity::Identity;
+use node_state::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
+use node_state::error::Error;
 use resolver::{Forwarder, system_upstreams};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -23,9 +25,7 @@ use super::output::{self, Output};
 use crate::api::{HostDiagnosis, Status};
 use crate::certificates;
 use crate::client::{Client, block_on};
-use crate::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
 use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
-use crate::error::Error;
 use crate::region::address;
 use crate::setup::firewall;
 

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
+use node_state::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
+use node_state::error::Error;
+use node_state::text::count;
 use serde::Serialize;
 
 use super::output::{self, Output};
 use super::up::require_root;
 use crate::certificates::CA_KEY;
 use crate::client::block_on;
-use crate::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
 use crate::daemon::log::LogArgs;
-use crate::error::Error;
 use crate::region::address;
 use crate::runtimes::disconnections;
 use crate::runtimes::removal::{Disconnected, NetworkRemoval};
@@ -23,7 +24,6 @@ use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
 use crate::setup::{firewall, orchestrators, program, systemd};
 use crate::store::gone;
-use crate::text::count;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use netplumb::engine::{EngineServer, privileges};
+use node_state::config::DEFAULT_ENGINE_SOCKET;
+use node_state::error::Error;
 
-use crate::config::DEFAULT_ENGINE_SOCKET;
 use crate::daemon::log::LogArgs;
 use crate::daemon::service::{self, Inherited};
-use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -2,12 +2,13 @@
 
 use std::process::ExitCode;
 
+use node_state::error::Error;
+use node_state::host::projection::Readiness;
+
 use super::output::{Colour, Line, Output};
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::diagnosis::explain::{Explanation, PathEnd, Step, StepState};
-use crate::error::Error;
-use crate::host::projection::Readiness;
 
 #[derive(Debug, clap::Args)]
 #[command(

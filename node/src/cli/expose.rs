@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, DomainName, IdOrName, NetworkId};
+use node_state::error::Error;
+use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 
 use super::forward::commands::{self, ForwardSubcommand};
 use super::forward::syntax::{ExposedTarget, ExposedTargets};
 use super::output::{Output, note};
 use crate::client::Client;
-use crate::error::Error;
-use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 use crate::members::attach::Balance;
 
 #[derive(Debug, clap::Args)]

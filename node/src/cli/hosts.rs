@@ -9,14 +9,14 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use gossip::id::HostId;
 use gossip::stand_in::is_stand_in;
+use node_state::error::Error;
+use node_state::text::milliseconds;
 
 use super::output::Output;
 use crate::api::HostRow;
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::error::Error;
 use crate::setup::inspection::Inspection;
-use crate::text::milliseconds;
 
 #[derive(Debug, clap::Args)]
 pub struct HostsArgs {

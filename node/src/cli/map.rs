@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_state::error::Error;
+use node_state::text::{count, milliseconds, printable, rate};
 use time::OffsetDateTime;
 
 use super::output::{self, Output, columns, note};
@@ -12,8 +14,6 @@ use super::show::local_offset;
 use super::top::{in_place, size};
 use crate::api::RequestLog;
 use crate::client::Client;
-use crate::error::Error;
-use crate::text::{count, milliseconds, printable, rate};
 use crate::traffic::{Edge, LoggedRequest, TrafficMap};
 
 const MAP_INTERVAL: Duration = Duration::from_secs(2);
@@ -93,7 +93,7 @@ fn table(map: &TrafficMap) -> Vec<String> {
     };
     lines.extend(map.edges.iter().flat_map(remarks));
     let denied =
-        if map.rules == crate::host::policy::RuleMode::Enforce { "denied" } else { "would be denied" };
+        if map.rules == node_state::host::policy::RuleMode::Enforce { "denied" } else { "would be denied" };
     let edges = map.edges.iter().filter(|edge| !edge.denied_ports.is_empty());
     lines.extend(edges.map(|edge| {
         format!("{denied}: {} → {}: no rule allows port {}", edge.from, edge.to, ports(&edge.denied_ports))

@@ -9,12 +9,12 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use gossip::port::Port;
+use node_state::error::Error;
 
 use super::docker::{DockerHost, FoundContainer, podman_netns};
 use super::network::Switch;
 use super::output::{Output, note};
 use crate::client::{Client, container_path, member_path};
-use crate::error::Error;
 use crate::members::attach::{AttachOptions, AttachResponse, Balance, Netns, app_of_container};
 
 #[derive(Debug, Args)]

@@ -5,6 +5,10 @@ use std::process::ExitCode;
 use clap::{Subcommand, ValueEnum};
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use ipnet::Ipv4Net;
+use node_state::error::Error;
+use node_state::host::allocation;
+use node_state::host::policy::RuleMode;
+use node_state::text::some_names;
 
 use super::output::{Output, note};
 use super::{confirmed, rules};
@@ -12,10 +16,6 @@ use crate::api::{
     ChangedRules, NetworkCheck, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings,
 };
 use crate::client::Client;
-use crate::error::Error;
-use crate::host::allocation;
-use crate::host::policy::RuleMode;
-use crate::text::some_names;
 
 #[derive(Debug, clap::Args)]
 pub struct NetworkArgs {

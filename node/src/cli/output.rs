@@ -6,11 +6,10 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use clap::ValueEnum;
+use node_state::error::Error;
+use node_state::error::ErrorCode;
+use node_state::text::printable;
 use serde::Serialize;
-
-use crate::error::Error;
-use crate::error::ErrorCode;
-use crate::text::printable;
 
 /// Why standard output takes nothing more. A command still finishes its work then, so that it leaves nothing half done.
 static WRITE_FAILURE: OnceLock<io::ErrorKind> = OnceLock::new();
@@ -208,7 +207,7 @@ fn json<T: Serialize>(value: &T) -> String {
     // A `Value` sorts its fields, so use it only if it has more of them.
     let extended = serde_json::to_value(value)
         .ok()
-        .and_then(|mut all| crate::text::deprecated::add_fields(&mut all).then_some(all));
+        .and_then(|mut all| node_state::text::deprecated::add_fields(&mut all).then_some(all));
     let text =
         extended.as_ref().map_or_else(|| serde_json::to_string_pretty(value), serde_json::to_string_pretty);
     text.unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use node_state::error::Error;
 use serde::Serialize;
 
 use super::output::Output;
@@ -10,7 +11,6 @@ use crate::api::PingReply;
 use crate::client::Client;
 use crate::client::http::segment;
 use crate::diagnosis::explain::PingResult;
-use crate::error::Error;
 
 #[derive(Debug, clap::Args)]
 #[command(

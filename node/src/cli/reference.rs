@@ -5,9 +5,9 @@ mod tests;
 use std::fmt::Write as _;
 
 use clap::{Arg, Command, CommandFactory as _};
+use node_state::text::markdown::{cell, escaped, sentences};
 
 use super::Cli;
-use crate::text::markdown::{cell, escaped, sentences};
 
 pub(crate) fn page() -> String {
     let mut root = Cli::command();

@@ -7,16 +7,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_state::error::{Error, ErrorKind};
+use node_state::host::policy::{AllowRule, RuleMode};
+use node_state::text::{count, duration};
 
 use super::confirmed;
 use super::output::{self, Output, note};
 use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
-use crate::host::policy::{AllowRule, RuleMode};
 use crate::rules::observed::{self, Suggestion, Suggestions};
 use crate::rules::range_offers::RangeOffer;
-use crate::text::{count, duration};
 use crate::traffic::TrafficMap;
 
 #[derive(Debug, clap::Args)]

@@ -6,17 +6,17 @@ use std::process::ExitCode;
 use clap::Args;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use gossip::record::MemberState;
+use node_state::error::Error;
+use node_state::finding::Severity;
+use node_state::host::projection::Readiness;
+use node_state::host::{Event, rfc3339};
+use node_state::text::{count, duration, some_names};
 use time::UtcOffset;
 
 use super::network::addresses as addresses_of;
 use super::output::{self, Output};
 use crate::api::{HostFindings, MemberRow, NameRow, Status};
 use crate::client::Client;
-use crate::error::Error;
-use crate::finding::Severity;
-use crate::host::projection::Readiness;
-use crate::host::{Event, rfc3339};
-use crate::text::{count, duration, some_names};
 
 #[derive(Debug, Args)]
 pub struct PsArgs {

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::error::Error;
+use node_state::error::Error;
+
 use crate::setup::units::UNITS;
 
 #[derive(Debug, clap::Args)]

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 use netplumb::engine::{EngineClient, UAPI_DIRECTORY};
+use node_state::config::Config;
 
 use super::log::LogArgs;
-use crate::config::Config;
 
 /// Connects to the running engine, or starts one.
 pub fn find(config: &Config, log: &LogArgs) -> anyhow::Result<EngineClient> {

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use netplumb::NetlinkKernel;
 use netplumb::engine::EngineClient;
+use node_state::config::{Config, DEFAULT_PATH};
+use node_state::finding::{Finding, Impact};
+use node_state::host::allocation::Ledger;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::ports::vxlan_rival;
 use crate::agent::Findings;
-use crate::config::{Config, DEFAULT_PATH};
-use crate::finding::{Finding, Impact};
-use crate::host::allocation::Ledger;
 
 /// How long a test of the VXLAN port is reused. It may create a device, and anyone can start it by reading the metrics.
 const PORT_TEST_REUSE: Duration = Duration::from_secs(5);

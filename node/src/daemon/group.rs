@@ -4,8 +4,8 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 
-use crate::config::Config;
-use crate::finding::Finding;
+use node_state::config::Config;
+use node_state::finding::Finding;
 
 /// A file in the run directory that exists while the socket is shared. Under systemd the socket outlives the agent, and an
 /// operator may have shared it through its unit, so an agent takes back only what an agent has granted.

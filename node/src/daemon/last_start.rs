@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use node_state::config::{Config, FindAddress};
+use node_state::error::Error;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::service;
-use crate::config::{Config, FindAddress};
-use crate::error::Error;
 use crate::region::address;
 use crate::store::write_whole;
 

@@ -3,13 +3,12 @@
 use std::io::{self, Write};
 
 use clap::ValueEnum;
+use node_state::error::Error;
+use node_state::text::{printable, without_secrets};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
-
-use crate::error::Error;
-use crate::text::{printable, without_secrets};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct LogArgs {

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::{fmt, fs};
 
 use netplumb::state::Vtep;
-
-use crate::config::Config;
+use node_state::config::Config;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortOwner {

@@ -15,6 +15,8 @@ use gossip::stand_in::is_stand_in;
 use netplumb::engine::EngineClient;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
+use node_state::config::{Config, Gossip};
+use node_state::error::Error;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
@@ -31,9 +33,7 @@ use crate::agent::{Handle, interval};
 use crate::api::{Api, ApiState};
 use crate::catalog;
 use crate::certificates::{self, Certificates};
-use crate::config::{Config, Gossip};
 use crate::dns::FdStore;
-use crate::error::Error;
 use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
@@ -94,7 +94,7 @@ pub fn check_underlay(config: &Config) -> Result<u32, Error> {
     let known = known.map_err(|e| Error::failed(format!("state_dir {}: {e}", config.state_dir.display())))?;
     let known = known.iter().filter(|known| !config.is_remote() && !is_stand_in(known.address));
     let known: Vec<_> = known.filter_map(|known| Some((&known.host, known.vtep()?))).collect();
-    match crate::host::projection::check_address_family(known.into_iter(), address) {
+    match node_state::host::projection::check_address_family(known.into_iter(), address) {
         Some(why) => Err(Error::failed(why).hint("to move the whole region, stop all of its agents first")),
         None => Ok(mtu),
     }

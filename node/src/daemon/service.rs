@@ -11,10 +11,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use listenfd::ListenFd;
+use node_state::error::Error;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use sd_notify::NotifyState;
-
-use crate::error::Error;
 
 /// Listeners from the service manager. Connections made before this process started wait in the backlog.
 pub struct Inherited(Vec<UnixListener>);

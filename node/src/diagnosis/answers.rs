@@ -9,15 +9,15 @@ use gossip::record::MemberState;
 use netplumb::kernel::{EchoSource, Kernel};
 use netplumb::plan::diff;
 use netplumb::state::PublicKey;
+use node_state::finding::Finding;
+use node_state::host::allocation::MemberKey;
+use node_state::host::model::Entry;
+use node_state::host::{HostState, projection};
 use serde::{Deserialize, Serialize};
 
 use super::explain::{LocalMember, PathInputs, PathQuery, PathState, ProbeResults, RemoteMember};
 use crate::agent::{Findings, Handle, HostRequest, Registry};
 use crate::dns::DnsService;
-use crate::finding::Finding;
-use crate::host::allocation::MemberKey;
-use crate::host::model::Entry;
-use crate::host::{HostState, projection};
 use crate::paths::echoes::{Echoes, ProbeRequest};
 
 /// List the operations that would repair your kernel.

@@ -13,11 +13,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::MemberState;
+use node_state::host::projection::Readiness;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::host::projection::Readiness;
-use crate::text::schema;
 
 pub use crate::paths::echoes::PingResult;
 pub use listen::listen_step;

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use gossip::View;
 use gossip::id::{Name, NetworkId};
+use node_state::host::model::{Entry, Journal};
 use resolver::IN_NAMESPACE;
-
-use crate::host::model::{Entry, Journal};
 
 /// How many names without members a namespace remembers. Jobs may have a new name for each run.
 const FORMER_MAX: usize = 256;
@@ -92,10 +91,10 @@ impl NamespaceNames {
 mod tests {
     use gossip::Liveness;
     use gossip::record::MemberState;
+    use node_state::host::model::PlacementId;
+    use node_state::host::projection::fixtures::{entry, view};
 
     use super::*;
-    use crate::host::model::PlacementId;
-    use crate::host::projection::fixtures::{entry, view};
 
     fn pod(last: u8, app: &str) -> Entry {
         let placement = Some(PlacementId::Pod(app.to_owned()));

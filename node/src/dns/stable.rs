@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gossip::id::{MemberId, Name};
+use node_state::host::HostState;
+use node_state::host::model::Entry;
+use node_state::host::projection::StableZones;
 use resolver::{Scope, StableZone};
-
-use crate::host::HostState;
-use crate::host::model::Entry;
-use crate::host::projection::StableZones;
 
 /// The stable addresses that are in the kernel. A client that learned one earlier would be refused.
 #[derive(Clone, Default, PartialEq, Eq)]

@@ -1,6 +1,7 @@
+use node_state::host::projection::fixtures::{entry, pn, view};
+
 use super::zones::{RECENT, RECENT_TTL_S};
 use super::*;
-use crate::host::projection::fixtures::{entry, pn, view};
 use gossip::Liveness;
 use gossip::record::Toggle;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};

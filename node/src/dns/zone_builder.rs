@@ -6,10 +6,9 @@ use std::net::Ipv4Addr;
 use gossip::View;
 use gossip::id::{Name, NetworkId};
 use ipnet::Ipv4Net;
+use node_state::host::allocation::{ChangedMembers, Ledger};
+use node_state::host::projection;
 use resolver::{MutableZone, Zone, ZoneError, ZoneMember};
-
-use crate::host::allocation::{ChangedMembers, Ledger};
-use crate::host::projection;
 
 pub(super) struct ZoneBuilder {
     network: NetworkId,

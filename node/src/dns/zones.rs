@@ -7,13 +7,13 @@ use std::time::Duration;
 use gossip::View;
 use gossip::id::NetworkId;
 use gossip::record::NetworkRecord;
+use node_state::config::Dns;
+use node_state::host::allocation::{ChangedMembers, ChangedNetworks, DEFAULT_SUBNET, Ledger};
+use node_state::host::model::Journal;
 use resolver::Zone;
 use tokio::time::Instant;
 
 use super::zone_builder::ZoneBuilder;
-use crate::config::Dns;
-use crate::host::allocation::{ChangedMembers, ChangedNetworks, DEFAULT_SUBNET, Ledger};
-use crate::host::model::Journal;
 
 /// How long a network counts as recently changed. Further changes are likely during this period, because a redeploy
 /// takes time.

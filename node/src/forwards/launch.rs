@@ -4,14 +4,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use node_state::error::Error;
+use node_state::host::model::Forward;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
-
-use crate::error::Error;
-use crate::host::model::Forward;
 
 /// As long as the time limit of a command allows, because the attach may wait for a slow disk or kernel.
 const START_TIMEOUT: Duration = Duration::from_secs(55);

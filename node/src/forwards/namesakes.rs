@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use gossip::record::MemberRecord;
+use node_state::finding::Finding;
+use node_state::host::model::Forward;
+use node_state::text::some_names;
 
 use super::report::ForwardRow;
 use crate::agent::AgentState;
-use crate::finding::Finding;
-use crate::host::model::Forward;
 use crate::members::replicas;
-use crate::text::some_names;
 
 pub(super) fn split_service(state: &AgentState, row: &ForwardRow) -> Option<Finding> {
     let ForwardRow { id, forward, .. } = row;

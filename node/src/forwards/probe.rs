@@ -8,6 +8,8 @@ use futures::future::{join_all, select_ok};
 use gossip::Limit;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::tables::IpProtocol;
+use node_state::host::model::{ForwardedPort, PortAddress};
+use node_state::host::policy::RulePorts;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{TcpStream, lookup_host};
@@ -16,8 +18,6 @@ use tokio::time::timeout;
 use super::guards::{check_outside_address, check_outside_socket};
 use super::report::ForwardRow;
 use crate::agent::HostRequest;
-use crate::host::model::{ForwardedPort, PortAddress};
-use crate::host::policy::RulePorts;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

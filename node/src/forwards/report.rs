@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use node_state::finding::{Finding, Impact};
+use node_state::host::model::{Forward, ForwardedPort};
+use node_state::text::some_names;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::ForwardStatus;
-use crate::finding::{Finding, Impact};
-use crate::host::model::{Forward, ForwardedPort};
-use crate::text::some_names;
 
 /// A forward of this host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

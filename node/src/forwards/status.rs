@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gossip::id::MemberId;
+use node_state::host::model::{Forward, PortAddress};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::host::model::{Forward, PortAddress};
 use crate::store::gone;
 
 /// How long a process may take to notice that its file is gone.

@@ -9,14 +9,14 @@ use gossip::record::{DEFAULT_IFNAME_PREFIX, Discovery, MEMBERS_MAX, MemberState,
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
 use netplumb::state::PrivateKey;
+use node_state::error::Error;
+use node_state::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
+use node_state::host::allocation::{Attempt, Requirements};
+use node_state::host::model::Entry;
+use node_state::host::policy::{RULES_WAIT, RuleMode, RuleStanding};
+use node_state::host::{HostState, Standing};
 
 use super::attach::{AttachOptions, AttachRequest, Balance, PODMAN_RESOLV_CONF, interface};
-use crate::error::Error;
-use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
-use crate::host::allocation::{Attempt, Requirements};
-use crate::host::model::Entry;
-use crate::host::policy::{RULES_WAIT, RuleMode, RuleStanding};
-use crate::host::{HostState, Standing};
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_forwarding, with_name};
 use crate::networks::subnets::{SubnetCheck, nets};

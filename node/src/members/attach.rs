@@ -11,15 +11,14 @@ use gossip::id::{AppId, DomainName, HostId, IdOrName, MemberId, Name, NetworkId,
 use gossip::port::{PORTS_MAX, Port};
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
+use node_state::error::Error;
+use node_state::host::model::PlacementId;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use balance::Balance;
 pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
-
-use crate::error::Error;
-use crate::host::model::PlacementId;
-use crate::text::schema;
 
 /// How a warning about published ports ends. The agent lists such a warning only while the container has no default
 /// route, because Podman does not tell a plugin about the container's other networks.
@@ -336,8 +335,9 @@ pub fn interface(
 
 #[cfg(test)]
 mod tests {
+    use node_state::error::ErrorKind;
+
     use super::*;
-    use crate::error::ErrorKind;
 
     fn container(links: &[&str]) -> Container {
         Container {

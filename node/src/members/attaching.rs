@@ -8,6 +8,9 @@ use std::time::Duration;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::{Container, Kernel, NetnsSource};
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::model::{Entry, ItemId};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,9 +21,6 @@ use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
 use super::listeners::Starts;
 use crate::agent::{Handle, Registry, kernel_timeout, stopping};
 use crate::dns::DnsService;
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::model::{Entry, ItemId};
 use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_rounds_until};
 
 /// Time limit for building a member in the kernel. It is long, because a booting machine can be very slow, and Docker and
@@ -431,9 +431,9 @@ impl Drop for CancelOnDrop {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use node_state::error::ErrorKind;
 
     use super::*;
-    use crate::error::ErrorKind;
 
     #[tokio::test]
     async fn a_detach_cancels_the_attaches_of_its_container_and_waits_for_them() {

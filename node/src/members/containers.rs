@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use gossip::id::MemberId;
 use netplumb::kernel::Kernel;
+use node_state::host::model::{Entry, Journal, RuntimeEndpoint};
 use tokio::time::Instant;
 
 use super::Members;
 use super::reservations::UNUSED_TIMEOUT;
 use crate::agent::{TICK, interval};
-use crate::host::model::{Entry, Journal, RuntimeEndpoint};
 
 /// The action to take for a member after its container has been checked.
 #[derive(Debug, PartialEq)]
@@ -105,9 +105,9 @@ fn expired_reservations<'j>(
 #[cfg(test)]
 mod tests {
     use gossip::record::MemberState;
+    use node_state::host::projection::fixtures;
 
     use super::*;
-    use crate::host::projection::fixtures;
 
     #[test]
     fn a_member_whose_container_has_ended_is_detached_even_if_its_attach_is_unfinished() {

@@ -9,6 +9,10 @@ use futures::future::{join_all, try_join_all};
 use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
 use netplumb::kernel::Kernel;
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::model::{Entry, ItemId};
+use node_state::host::projection::{PATIENCE, Readiness};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout_at};
@@ -19,10 +23,6 @@ use crate::agent::{
     AgentState, Confirmations, Handle, HostRequest, ask_network, confirm_change, lost_at_restart,
 };
 use crate::catalog::wait_for_proxies;
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::model::{Entry, ItemId};
-use crate::host::projection::{PATIENCE, Readiness};
 
 /// The default of [`DrainOptions::timeout`].
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,6 +10,9 @@ use gossip::id::{IdOrName, MemberId, NetworkId};
 use gossip::record::MemberState;
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel, NetnsSource};
+use node_state::error::{Error, ErrorKind};
+use node_state::host::HostState;
+use node_state::host::model::{Entry, ItemId, RuntimeEndpoint};
 use tokio::time::Instant;
 
 use super::Members;
@@ -17,9 +20,6 @@ use super::attach::{EndpointBinding, MemberSpec, Reservation};
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation};
 use super::reservations;
 use crate::dns::DnsService;
-use crate::error::{Error, ErrorKind};
-use crate::host::HostState;
-use crate::host::model::{Entry, ItemId, RuntimeEndpoint};
 use crate::networks::allocate::{ATTACH_TIMEOUT, run_rounds};
 
 /// The host's own namespace.

@@ -8,15 +8,15 @@ use gossip::id::{DomainName, HostId, NetworkId};
 use gossip::liveness::Liveness;
 use netplumb::netlink::default_address;
 use netplumb::netns;
+use node_state::finding::{Finding, Impact};
+use node_state::host::KernelStatus;
+use node_state::host::allocation::Ledger;
+use node_state::host::model::{Entry, Journal};
+use node_state::text::{count, some_names};
 
 use super::attach::NEEDS_BRIDGE;
 use super::{replicas, volumes};
 use crate::agent::{AgentState, hosts_of, old_hosts};
-use crate::finding::{Finding, Impact};
-use crate::host::KernelStatus;
-use crate::host::allocation::Ledger;
-use crate::host::model::{Entry, Journal};
-use crate::text::{count, some_names};
 
 /// How long a member may take to become ready before that is a problem.
 const JOINING_MAX: Duration = Duration::from_secs(20);
@@ -274,11 +274,11 @@ fn missing_stable_addresses(state: &AgentState, ledger: &Ledger) -> Vec<Finding>
 #[cfg(test)]
 mod tests {
     use gossip::record::MemberState;
+    use node_state::error::Error;
+    use node_state::host::model::RuntimeEndpoint;
+    use node_state::host::projection::fixtures::entry;
 
     use super::*;
-    use crate::error::Error;
-    use crate::host::model::RuntimeEndpoint;
-    use crate::host::projection::fixtures::entry;
 
     #[test]
     fn a_running_container_that_has_not_joined_is_a_problem_once_it_has_failed_or_is_late() {

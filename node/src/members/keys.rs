@@ -13,15 +13,15 @@ use gossip::id::{HostId, MemberId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, PublicKey};
 use netplumb::state::PrivateKey;
+use node_state::error::Error;
+use node_state::host::model::{Entry, ItemId};
+use node_state::host::projection::DisplayNames;
+use node_state::host::{EventKind, HostState};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use super::confirm::{confirm, hosts_in};
 use crate::agent::{Handle, Registry, interval};
-use crate::error::Error;
-use crate::host::model::{Entry, ItemId};
-use crate::host::projection::DisplayNames;
-use crate::host::{EventKind, HostState};
 
 /// How long to wait for other hosts and for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);

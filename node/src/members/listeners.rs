@@ -10,6 +10,10 @@ use gossip::id::{HostId, MemberId};
 use gossip::{Limit, View};
 use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
+use node_state::finding::Finding;
+use node_state::host::HostState;
+use node_state::host::model::Entry;
+use node_state::host::projection::PATIENCE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -17,10 +21,6 @@ use tokio::time::{Instant, sleep};
 use crate::agent::{FindingSlot, Handle, HostRequest, Registry, Responder};
 use crate::catalog::reading_hosts;
 use crate::dns::ReachableNames;
-use crate::finding::Finding;
-use crate::host::HostState;
-use crate::host::model::Entry;
-use crate::host::projection::PATIENCE;
 
 /// The shortest and the longest pause between two looks at a new container. In between, it is a tenth of its age.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];

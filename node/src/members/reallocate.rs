@@ -7,13 +7,13 @@ use std::net::Ipv4Addr;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::id::MemberId;
+use node_state::error::Error;
+use node_state::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
+use node_state::host::allocation::{Attempt, Requirements};
+use node_state::host::model::Entry;
+use node_state::host::{EventKind, HostState, projection};
 
 use crate::agent::{Handle, TICK, interval};
-use crate::error::Error;
-use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
-use crate::host::allocation::{Attempt, Requirements};
-use crate::host::model::Entry;
-use crate::host::{EventKind, HostState, projection};
 use crate::networks::allocate::{AllocationDelay, Blocked, Round, allocate, run_rounds, run_rounds_until};
 
 /// Maximum number of members that get new resources within one tick.
@@ -143,9 +143,9 @@ fn with_resources(mut entry: Entry, address: Option<Ipv4Addr>, ordinal: Option<u
 #[cfg(test)]
 mod tests {
     use gossip::record::MemberState;
+    use node_state::host::projection::fixtures;
 
     use super::*;
-    use crate::host::projection::fixtures;
 
     #[test]
     fn a_new_ordinal_leaves_the_age_of_the_address_claim_unchanged() {

@@ -12,15 +12,15 @@ use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
 use gossip::{KnownHost, View};
 use netplumb::kernel::{FoundInterface, Kernel};
 use netplumb::state::PublicKey;
+use node_state::error::Error;
+use node_state::host::allocation::{DEFAULT_SUBNET, vni_candidate};
+use node_state::host::model::Entry;
+use node_state::host::{EventKind, HostState, projection};
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
-use crate::error::Error;
-use crate::host::allocation::{DEFAULT_SUBNET, vni_candidate};
-use crate::host::model::Entry;
-use crate::host::{EventKind, HostState, projection};
 
 /// How many hosts are asked at once, after one has not answered.
 const ASKED_MAX: usize = 64;

@@ -6,10 +6,9 @@ use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::MemberRecord;
 use netplumb::sockets::{EPHEMERAL_PORTS_START, Listener};
-
-use crate::host::allocation::networks::Networks;
-use crate::host::model::Entry;
-use crate::host::projection::{Readiness, StableName};
+use node_state::host::allocation::networks::Networks;
+use node_state::host::model::Entry;
+use node_state::host::projection::{Readiness, StableName};
 
 /// A live member of a host that is up.
 pub(crate) struct Replica<'v> {
@@ -212,9 +211,9 @@ mod tests {
     use gossip::liveness::Liveness;
     use gossip::record::MemberState;
     use netplumb::tables::IpProtocol;
+    use node_state::host::projection::fixtures::{entry, pn, view};
 
     use super::*;
-    use crate::host::projection::fixtures::{entry, pn, view};
 
     fn listeners(address: [u8; 4], ports: &[u16]) -> BTreeSet<Listener> {
         ports

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use gossip::id::MemberId;
 use gossip::record::{MemberState, PublicKey};
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
+use node_state::host::allocation::ledger::ClaimState;
+use node_state::host::allocation::{Attempt, Requirements};
+use node_state::host::model::{Entry, RuntimeEndpoint};
 
 use super::add::{address_requirement, check_accepts_members};
 use super::attach::{EndpointBinding, MemberSpec, Reservation, web};
 use super::listeners::reports_start_and_stop;
 use crate::dns::ReachableNames;
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
-use crate::host::allocation::ledger::ClaimState;
-use crate::host::allocation::{Attempt, Requirements};
-use crate::host::model::{Entry, RuntimeEndpoint};
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_name};
 

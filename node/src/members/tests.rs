@@ -6,11 +6,11 @@ use futures::future::try_join_all;
 use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use gossip::testing::MemoryNetwork;
+use node_state::host::HostState;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::TICK;
 use crate::assembly::fixtures::{agent, agent_with, call, config, kernel};
-use crate::host::HostState;
 use crate::store::{MemoryStore, Store as _};
 
 #[tokio::test(start_paused = true)]

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use node_state::finding::Finding;
+use node_state::text::some_names;
+
 use super::replicas;
 use crate::agent::AgentState;
-use crate::finding::Finding;
-use crate::text::some_names;
 
 /// This host's services that also write to a named volume on another host.
 pub(super) fn split_services(state: &AgentState) -> Vec<Finding> {

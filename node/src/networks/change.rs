@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use gossip::id::{DomainName, IfnamePrefix};
 use gossip::record::{NetworkRecord, Setting};
-
-use crate::error::Error;
+use node_state::error::Error;
 
 /// Space for domains in a network's record, in bytes. Each takes three more than its length.
 const DOMAINS_BYTES_MAX: usize = 500;

@@ -10,12 +10,12 @@ use gossip::record::{MemberState, NetworkRecord};
 use gossip::trust::key::VerifyingKey;
 use gossip::view::{Host, HostRecords};
 use gossip::{Liveness, View};
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::allocation::networks::Networks;
 use tokio::time::Instant;
 
 use crate::agent::{Handle, TICK, interval};
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::allocation::networks::Networks;
 
 /// Maximum number of networks that one host keeps. The limit exists because every host in the region stores a record of
 /// each network.
@@ -194,11 +194,11 @@ fn apply_removals(local: &mut HostState) {
 #[cfg(test)]
 mod tests {
     use gossip::testing::MemoryNetwork;
+    use node_state::host::projection::fixtures::{entry, pn};
     use tokio::time::sleep;
 
     use super::*;
     use crate::assembly::fixtures::{agent, kernel};
-    use crate::host::projection::fixtures::{entry, pn};
     use crate::networks::NetworkChange;
     use crate::store::MemoryStore;
 

@@ -6,18 +6,18 @@ use gossip::View;
 use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::record::{MemberState, NetworkRecord, Toggle};
 use ipnet::{IpNet, Ipv4Net};
+use node_state::error::Error;
+use node_state::host::allocation::allocator::AddressRequirement;
+use node_state::host::allocation::networks::setting_counter_bound;
+use node_state::host::allocation::{Attempt, Requirements};
+use node_state::host::model::{Entry, Journal};
+use node_state::host::{HostState, limit};
+use node_state::text::{count, some_names};
 
 use super::allocate::{Blocked, Round, allocate};
 use super::change::NetworkChange;
 use super::heirs::{CREATED_MAX, has_live_keeper, inherit};
 use super::subnets::{self, nets_of_hosts};
-use crate::error::Error;
-use crate::host::allocation::allocator::AddressRequirement;
-use crate::host::allocation::networks::setting_counter_bound;
-use crate::host::allocation::{Attempt, Requirements};
-use crate::host::model::{Entry, Journal};
-use crate::host::{HostState, limit};
-use crate::text::{count, some_names};
 
 /// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`
 /// can enable its AAAA records.

@@ -7,13 +7,12 @@ use gossip::View;
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::Container;
-
-use crate::error::Error;
-use crate::finding::Finding;
-use crate::host::HostFacts;
-use crate::host::allocation::networks::Networks;
-use crate::host::allocation::{DEFAULT_SUBNET, vni_candidate};
-use crate::host::projection;
+use node_state::error::Error;
+use node_state::finding::Finding;
+use node_state::host::HostFacts;
+use node_state::host::allocation::networks::Networks;
+use node_state::host::allocation::{DEFAULT_SUBNET, vni_candidate};
+use node_state::host::projection;
 
 /// The ranges for automatically assigned subnets. The second one serves hosts that route all of the first.
 const RANGES: [Ipv4Net; 2] = [
@@ -158,9 +157,9 @@ fn overlap(one: &IpNet, other: &IpNet) -> bool {
 #[cfg(test)]
 mod tests {
     use gossip::record::NetworkRecord;
+    use node_state::host::allocation::{Ledger, fixtures};
 
     use super::*;
-    use crate::host::allocation::{Ledger, fixtures};
 
     fn container(nets: &[&str]) -> Container {
         let route = |net: &&str| netplumb::kernel::Route { destination: net.parse().unwrap(), device: None };

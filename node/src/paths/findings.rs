@@ -7,6 +7,9 @@ use gossip::Liveness;
 use gossip::id::HostId;
 use gossip::quic::Links;
 use gossip::view::Host;
+use node_state::finding::{Finding, Impact};
+use node_state::host::projection;
+use node_state::text::{allow_udp, duration, some_names};
 use tokio::time::Instant;
 
 use super::Paths;
@@ -14,9 +17,6 @@ use super::fault::{PathEvidence, PathFault};
 use super::plan::{relays, share_network, tcp_port};
 use super::report::PathKind;
 use crate::agent::AgentState;
-use crate::finding::{Finding, Impact};
-use crate::host::projection;
-use crate::text::{allow_udp, duration, some_names};
 
 /// The engine repeats a handshake every second, and takes an answer to the last two.
 const RTT_MAX: Duration = Duration::from_secs(2);

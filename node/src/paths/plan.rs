@@ -9,10 +9,9 @@ use gossip::id::HostId;
 use gossip::quic::{Contact, LinkPlan, LinkRoute};
 use gossip::stand_in::is_stand_in;
 use gossip::view::Host;
-
-use crate::config::{Config, GOSSIP_PORT, seed};
-use crate::host::model::AbsentHost;
-use crate::host::projection::LocalHost;
+use node_state::config::{Config, GOSSIP_PORT, seed};
+use node_state::host::model::AbsentHost;
+use node_state::host::projection::LocalHost;
 
 /// How many relays a host uses.
 const RELAYS: usize = 3;
@@ -171,9 +170,9 @@ mod tests {
 
     use gossip::Liveness;
     use gossip::stand_in::LinkId;
+    use node_state::host::projection::{LinkUse, fixtures};
 
     use super::*;
-    use crate::host::projection::{LinkUse, fixtures};
 
     /// The relays that host `a` wants. Hosts `b` to `f` are relays, and `x` is remote.
     fn wanted(dead: &str, route: Option<Option<&str>>) -> String {

@@ -8,13 +8,13 @@ use gossip::View;
 use gossip::id::HostId;
 use gossip::quic::{LinkRoute, LinkSocket};
 use gossip::view::Host;
+use node_state::host::projection::{Carrier, LocalHost};
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::plan::share_network;
 use super::port_probe::PortProbe;
-use crate::host::projection::{Carrier, LocalHost};
-use crate::text::schema;
 
 /// What carries containers' packets to a host, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

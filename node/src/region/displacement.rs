@@ -10,12 +10,12 @@ use futures::future::join_all;
 use gossip::quic::{LINKS_MAX, Quic, Reflection, reflect};
 use gossip::stand_in::{LinkId, is_stand_in};
 use gossip::{Identity, View, Wire as _};
+use node_state::config::Config;
 use rand::seq::SliceRandom as _;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::Handle;
-use crate::config::Config;
 use crate::paths::plan::{from_outside, tcp_port};
 use crate::store::{displaced_seeds, save_displaced_seeds};
 

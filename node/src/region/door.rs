@@ -8,10 +8,10 @@ use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, WantedCert
 use gossip::quic::{LINKS_MAX, Links};
 use gossip::stand_in::{LinkId, is_stand_in};
 use gossip::trust::statement::Signed;
+use node_state::config::Config;
 
 use crate::agent::Handle;
 use crate::certificates::{CertificateRequest, ISSUE_TIMEOUT};
-use crate::config::Config;
 use crate::paths::plan::relays;
 
 /// This host, as the one that a new host has reached.

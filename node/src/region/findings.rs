@@ -7,15 +7,15 @@ use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use gossip::{Counters, View};
+use node_state::config::Config;
+use node_state::finding::{Finding, Impact};
+use node_state::host::projection::LocalHost;
+use node_state::text::{allow_udp, count, duration};
 use tokio::time::Instant;
 
 use super::revocation::RETURN;
 use crate::agent::AgentState;
-use crate::config::Config;
-use crate::finding::{Finding, Impact};
-use crate::host::projection::LocalHost;
 use crate::paths::plan::tcp_port;
-use crate::text::{allow_udp, count, duration};
 
 /// If more hosts are silent, the fault is almost certainly here.
 const LOST_HOSTS_MAX: usize = 8;
@@ -215,8 +215,9 @@ fn silent_hosts(state: &AgentState, now: Instant) -> Vec<Finding> {
 mod tests {
     use std::time::Duration;
 
+    use node_state::host::projection::fixtures::{self, entry, view};
+
     use super::*;
-    use crate::host::projection::fixtures::{self, entry, view};
 
     #[tokio::test(start_paused = true)]
     async fn problems_list_only_hosts_that_share_a_network() {

@@ -8,13 +8,13 @@ use gossip::record::{MemberState, Record};
 use gossip::view::{Host, RecordSource};
 use gossip::{Gossip, JoinAttempt, JoinError, NodeRequest, View, Wire};
 use netplumb::kernel::Kernel;
+use node_state::error::Error;
+use node_state::host::model::Entry;
+use node_state::host::{EventKind, HostState, Standing, projection};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::agent::Handle;
-use crate::error::Error;
-use crate::host::model::Entry;
-use crate::host::{EventKind, HostState, Standing, projection};
 use crate::members::Recovery;
 use crate::store::{Store, is_disk_full};
 

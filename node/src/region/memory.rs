@@ -7,13 +7,13 @@ use std::sync::Arc;
 use gossip::id::HostId;
 use gossip::view::RegionMemory;
 use gossip::{Identity, Liveness, View};
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::model::AbsentHost;
 use tokio::time::Instant;
 
 use crate::agent::{Handle, TICK, interval};
 use crate::certificates::clocks::accepted_time_s;
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::model::AbsentHost;
 
 /// How many absent hosts are remembered, and for how long after their certificates have expired, in seconds.
 const ABSENT_MAX: usize = 256;

@@ -6,10 +6,10 @@ use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::record::REMOVED_HOSTS_MAX;
 use gossip::view::{Host, RecordSource};
+use node_state::error::Error;
+use node_state::host::{EventKind, HostState};
 
 use crate::certificates::HostNames;
-use crate::error::Error;
-use crate::host::{EventKind, HostState};
 
 /// Removes a dead host from the region. Hosts that are unreachable now fetch the removal later.
 ///

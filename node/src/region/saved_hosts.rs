@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use gossip::Timings;
 use gossip::view::Host;
+use node_state::error::Error;
+use node_state::host::HostState;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::agent::{Handle, TICK, interval};
-use crate::error::Error;
-use crate::host::HostState;
 use crate::store::{Store, WriteBudget};
 
 /// How often changed records are saved, within a budget. The death of a host is saved at once, so that a restarted agent does not consider
@@ -103,8 +103,9 @@ pub(super) fn worth_saving(local: &HostState) -> Arc<gossip::View> {
 
 #[cfg(test)]
 mod tests {
+    use node_state::host::projection::fixtures;
+
     use super::*;
-    use crate::host::projection::fixtures;
 
     #[tokio::test(start_paused = true)]
     async fn the_silence_of_a_host_is_saved_every_minute_and_later_every_hour() {

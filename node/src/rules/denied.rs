@@ -10,16 +10,16 @@ use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::tables::DeniedPackets;
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::model::Entry;
+use node_state::host::policy::{AllowRule, AppSelector, DenialCount, RuleMode, RulePorts};
+use node_state::metrics::Samples;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
 use crate::certificates::clocks::accepted_time_s;
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::model::Entry;
-use crate::host::policy::{AllowRule, AppSelector, DenialCount, RuleMode, RulePorts};
-use crate::metrics::Samples;
 
 /// Shorter than the cool-down of an address, so that the client of a packet is still known.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -7,6 +7,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::Limit;
 use gossip::id::{HostId, NetworkId};
+use node_state::error::Error;
+use node_state::host::HostState;
+use node_state::host::policy::{FetchOutcome, Policy, RuleStanding, RuleSync, Rulebook, is_source};
 
 use gossip::trust::statement::Signed;
 use gossip::trust::{Trust, TrustStore};
@@ -16,9 +19,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
 use crate::agent::{AgentState, Handle, HostRequest, Registry, stopping};
-use crate::error::Error;
-use crate::host::HostState;
-use crate::host::policy::{FetchOutcome, Policy, RuleStanding, RuleSync, Rulebook, is_source};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial and maximum time between the starts of two attempts with one digest.

@@ -6,11 +6,11 @@ use gossip::View;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use gossip::record::MemberState;
 use netplumb::tables::IpProtocol;
+use node_state::host::policy::{AllowRule, AppSelector, DenialCount, Policy, RuleMode, RulePorts};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::range_offers::{self, RangeOffer};
-use crate::host::policy::{AllowRule, AppSelector, DenialCount, Policy, RuleMode, RulePorts};
 use crate::traffic::{Edge, Gap, TrafficMap, Workload};
 
 /// How long the map shows a denied attempt.

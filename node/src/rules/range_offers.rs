@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use netplumb::tables::IpProtocol;
+use node_state::host::policy::{AllowRule, DenialCount, Policy, RulePorts};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::host::policy::{AllowRule, DenialCount, Policy, RulePorts};
 
 const FTP: [u16; 2] = [21, 990];
 /// The ports that Linux chooses from by default.
@@ -86,8 +85,9 @@ pub(super) fn offers(
 
 #[cfg(test)]
 mod tests {
+    use node_state::host::policy::{PolicyEdit, parse_rules};
+
     use super::*;
-    use crate::host::policy::{PolicyEdit, parse_rules};
 
     #[test]
     fn random_ports_get_an_offer_until_a_range_allows_them() {

@@ -105,8 +105,9 @@ fn device(hook: &Hook, (id, network): &Device) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use node_state::host::projection::fixtures;
+
     use super::*;
-    use crate::host::projection::fixtures;
 
     fn hook() -> Hook {
         Hook { warren: "/usr/bin/warren".into(), socket: "/run/warren/warren.sock".into() }

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
+use node_state::error::{Error, ErrorKind};
 use serde_json::{Value, json};
 
 use self::deferred::DetachNote;
@@ -25,7 +26,6 @@ use super::orchestrators::cni_lists::VERSIONS;
 use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
 use crate::client::{Client, member_path};
-use crate::error::{Error, ErrorKind};
 use crate::members::attach::{AttachOptions, AttachResponse, Balance, Netns};
 
 /// What release 0.1.0 put before the container ID to name an attachment.
@@ -88,7 +88,7 @@ pub fn is_asked() -> bool {
 /// Handles the runtime's call.
 pub fn run(print: impl Fn(&str)) -> ExitCode {
     let environment: BTreeMap<String, String> =
-        crate::text::environment().filter(|(name, _)| name.starts_with("CNI_")).collect();
+        node_state::text::environment().filter(|(name, _)| name.starts_with("CNI_")).collect();
     let read = gossip::text_file::read(std::io::stdin());
     let read = read.map_err(|e| CniError::new(UNDECODABLE, format!("cannot read standard input: {e}")));
     let config = read.and_then(|text| config(&text, &environment));
@@ -389,7 +389,7 @@ impl Invocation {
     }
 
     fn socket(&self) -> PathBuf {
-        self.config.socket.clone().unwrap_or_else(|| crate::config::DEFAULT_SOCKET.into())
+        self.config.socket.clone().unwrap_or_else(|| node_state::config::DEFAULT_SOCKET.into())
     }
 
     fn network(&self) -> Result<IdOrName<NetworkId>, CniError> {

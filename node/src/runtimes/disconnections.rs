@@ -9,16 +9,16 @@ use std::{fs, io};
 
 use gossip::id::{IdOrName, NetworkId};
 use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
+use node_state::config::Config;
+use node_state::error::{Error, ErrorKind};
+use node_state::finding::Finding;
+use node_state::text::shell_word;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::docker::engine::{EndpointSettings, Engine};
 use crate::api::ApiState;
-use crate::config::Config;
-use crate::error::{Error, ErrorKind};
-use crate::finding::Finding;
 use crate::store::{create_directory, gone, sync_name, write_whole};
-use crate::text::shell_word;
 
 /// A younger file may belong to a container that `warren down` is about to disconnect.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 //! Rewords errors for the tool that the user typed into. The agent names the flags of `warren attach`, which users of a
 //! container runtime never see. Pure.
 
-use crate::error::Error;
+use node_state::error::Error;
 
 /// The way in which a user asked for a member.
 #[derive(Debug, Clone, Copy)]

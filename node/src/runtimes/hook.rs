@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_state::error::Error;
 use serde::Deserialize;
 
 use super::hints::Caller;
 use super::spelling;
 use crate::client::{Client, container_path, member_path};
-use crate::error::Error;
 use crate::members::attach::{AttachOptions, Netns, app_of_container};
 
 /// The hook's arguments.

@@ -13,6 +13,8 @@ use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, Name, NetworkId, ProcessType};
 use netplumb::netlink::default_address;
+use node_state::error::Error;
+use node_state::host::projection;
 use serde_json::{Map, Value, json};
 
 use self::request::{PodmanNetwork, SetupRequest};
@@ -20,8 +22,6 @@ use super::hints::Caller;
 use super::{podman, warn};
 use crate::api::MemberRow;
 use crate::client::{Client, container_path};
-use crate::error::Error;
-use crate::host::projection;
 use crate::members::attach::NEEDS_BRIDGE;
 use crate::members::attach::{AttachOptions, AttachResponse, Netns};
 
@@ -46,7 +46,8 @@ pub fn is_asked() -> bool {
 
 /// Handles netavark's call.
 pub fn run(print: impl Fn(&str)) -> ExitCode {
-    let socket = std::env::var_os("WARREN_SOCKET").unwrap_or_else(|| crate::config::DEFAULT_SOCKET.into());
+    let socket =
+        std::env::var_os("WARREN_SOCKET").unwrap_or_else(|| node_state::config::DEFAULT_SOCKET.into());
     let client = Client::new(socket.into());
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();

@@ -11,6 +11,10 @@ use std::time::Duration;
 
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use ipnet::Ipv4Net;
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::finding::{Finding, Impact};
+use node_state::host::allocation::networks::Networks;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -19,10 +23,6 @@ use super::docker::engine::{Engine, NETWORK, Network};
 use super::podman;
 use crate::agent::{AgentState, Findings, Handle};
 use crate::api::RuntimeNetworks;
-use crate::config::Config;
-use crate::error::Error;
-use crate::finding::{Finding, Impact};
-use crate::host::allocation::networks::Networks;
 use crate::networks::check_network_name;
 use crate::networks::records::remove_if_unused;
 

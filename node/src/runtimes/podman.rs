@@ -4,8 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use node_state::error::Error;
+
 use super::docker::engine::Container;
-use crate::error::Error;
 use crate::members::attach::PODMAN_RESOLV_CONF;
 
 /// Where Podman keeps the files of running containers by default.

@@ -6,6 +6,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use node_state::config::Config;
+use node_state::error::{Error, ErrorKind};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -13,8 +15,6 @@ use super::disconnections::{Disconnection, region_cas};
 use super::docker::engine::{Engine, Network};
 use super::docker::with_removals_allowed;
 use super::networks::{ContainerRuntime, own_id};
-use crate::config::Config;
-use crate::error::{Error, ErrorKind};
 use crate::store::has_docker_networks;
 
 /// How long a request may take. The first one may have to wait for Docker to start.

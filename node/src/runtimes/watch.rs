@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::NetworkId;
+use node_state::error::{Error, ErrorKind};
+use node_state::finding::{Finding, Impact};
+use node_state::host::model::{Entry, Journal, LabelHashes, RuntimeLabels};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -23,9 +26,6 @@ use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
 use crate::agent::FindingSlot;
 use crate::api::ApiState;
-use crate::error::{Error, ErrorKind};
-use crate::finding::{Finding, Impact};
-use crate::host::model::{Entry, Journal, LabelHashes, RuntimeLabels};
 use crate::members::listeners::reports_start_and_stop;
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};

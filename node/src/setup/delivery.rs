@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
+use node_state::error::{Error, ErrorKind};
+use node_state::text::size;
 use semver::Version;
 
 use super::inspection::Inspection;
 use super::ssh::{Shell, ShellOutput, quote, script_command};
-use crate::error::{Error, ErrorKind};
-use crate::text::size;
 
 /// What `warren version` prints.
 pub const VERSION: &str = concat!("warren ", env!("CARGO_PKG_VERSION"), " (", env!("WARREN_COMMIT"), ")");

@@ -11,12 +11,12 @@ use std::process::{Command, Stdio};
 
 use gossip::stand_in::is_stand_in;
 use netplumb::netlink::{default_address, interface_with};
+use node_state::config::Config;
+use node_state::error::Error;
 use serde::{Deserialize, Serialize};
 
 use self::rules::IncomingPackets;
 pub use self::rules::{Access, HostPort};
-use crate::config::Config;
-use crate::error::Error;
 use crate::region::address;
 use crate::store::{create_directory, gone, if_found, known_hosts, write_whole};
 
@@ -403,7 +403,10 @@ fn run(line: &str) -> Result<String, Error> {
         .map_err(|error| Error::failed(format!("`{line}` did not start: {error}")))?;
 
     if !output.status.success() {
-        return Err(Error::failed(format!("`{line}` failed: {}", crate::text::one_line(&output.stderr))));
+        return Err(Error::failed(format!(
+            "`{line}` failed: {}",
+            node_state::text::one_line(&output.stderr)
+        )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

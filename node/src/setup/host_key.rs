@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use gossip::Identity;
 use gossip::invitation::{FormerIdentity, JoiningHost, Token};
+use node_state::config::{Config, Tls};
+use node_state::error::Error;
 
 use crate::certificates::ca_files;
-use crate::config::{Config, Tls};
-use crate::error::Error;
 use crate::store::sync_name;
 
 /// Where a new key waits for its certificate.

@@ -10,6 +10,8 @@ use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
 use gossip::trust::key::VerifyingKey;
 use netplumb::netlink::default_address;
+use node_state::config::DEFAULT_PATH;
+use node_state::error::Error;
 use serde::{Deserialize, Serialize};
 
 use super::config_document::ConfigDocument;
@@ -17,8 +19,6 @@ use super::firewall::Firewall;
 use super::membership::{Membership, is_agent_running};
 use super::{host_key, systemd};
 use crate::certificates;
-use crate::config::DEFAULT_PATH;
-use crate::error::Error;
 use crate::region::address;
 use crate::store::known_hosts;
 

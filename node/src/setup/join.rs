@@ -9,6 +9,8 @@ use gossip::invitation::{Admission, JoinRefused, JoinRoute, Remoteness, Token, r
 use gossip::quic::join::wait_for_caller;
 use gossip::trust::certificate::all_from_pem_file;
 use gossip::{Identity, Limit};
+use node_state::config::{Config, DEFAULT_VXLAN_PORT};
+use node_state::error::{Error, ErrorCode};
 use tokio::time::timeout;
 
 use super::choices::{Choices, check_vxlan_port, has_operators_certificate};
@@ -22,8 +24,6 @@ use super::systemd;
 use super::via::Via;
 use crate::certificates;
 use crate::client::block_on;
-use crate::config::{Config, DEFAULT_VXLAN_PORT};
-use crate::error::{Error, ErrorCode};
 use crate::region::address;
 use crate::store::{forget_region, gone};
 

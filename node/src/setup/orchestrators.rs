@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use node_state::config::{Config, DEFAULT_PATH, NamespaceGrant};
+use node_state::error::Error;
+use node_state::text::count;
+use node_state::text::placement_names::IN_NAMESPACE;
+
 use super::config_document::ConfigDocument;
 use super::files::InstalledFiles;
 use super::program;
 use crate::client::block_on;
-use crate::config::{Config, DEFAULT_PATH, NamespaceGrant};
-use crate::error::Error;
 use crate::region::address;
 use crate::runtimes::orchestrators::kubernetes::containerd::{self, CniDirectories};
 use crate::runtimes::orchestrators::kubernetes::{self, chain};
 use crate::runtimes::orchestrators::{cni_lists, nomad};
 use crate::runtimes::processes;
-use crate::text::count;
-use crate::text::placement_names::IN_NAMESPACE;
 
 /// The kubelet's credentials with kubeadm, k3s and RKE2.
 const KUBECONFIGS: [&str; 3] = [

@@ -3,12 +3,12 @@
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::record::UNDERLAY_MTUS;
+use node_state::config::Config;
+use node_state::error::Error;
 
 use super::progress::Progress;
 use crate::api::{HostDiagnosis, HostRow, RemoteHost};
 use crate::client::Client;
-use crate::config::Config;
-use crate::error::Error;
 use crate::paths::fault::{PathEvidence, PathFault};
 use crate::paths::report::PathDetail;
 

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use node_state::error::Error;
+
 use super::files::InstalledFiles;
-use crate::error::Error;
 use crate::store::{gone, sync_name};
 
 /// Directories from which a service may run programs. A binary in any other directory might belong to a user or

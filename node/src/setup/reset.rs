@@ -8,16 +8,16 @@ use anyhow::Context as _;
 use netplumb::plan::Prune;
 use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
+use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
+use node_state::error::Error;
+use node_state::host::model::ItemId;
+use node_state::host::projection;
 
 use crate::certificates::{CA_KEY, NEXT_CA_KEY};
 use crate::client::block_on;
-use crate::config::{Config, DEFAULT_STATE_DIR, Tls};
 use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
-use crate::error::Error;
 use crate::forwards::status::{end_all, remove_sockets};
-use crate::host::model::ItemId;
-use crate::host::projection;
 use crate::store::{self, DirStore, Store as _, gone, sync_name};
 
 /// How much of the journal a reset removes.

@@ -4,8 +4,9 @@
 use std::io;
 use std::path::Path;
 
+use node_state::error::Error;
+
 use super::files::InstalledFiles;
-use crate::error::Error;
 
 /// The runtimes' directories, and the plugin link to create in each.
 const PLUGINS: [(&str, &str); 3] = [

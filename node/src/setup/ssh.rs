@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::error::Error;
+use node_state::error::Error;
 
 const LOOP: &str = r#"while read -r line; do eval "$line"; done"#;
 /// They override the user's configuration, but not the user's arguments.

@@ -6,16 +6,16 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use netplumb::engine::EngineServer;
+use node_state::config::DEFAULT_ENGINE_SOCKET;
+use node_state::error::Error;
+use node_state::text::one_line;
 
 use super::files::InstalledFiles;
 use super::pause;
 use super::progress::Progress;
 use super::units::{self, UNITS};
 use super::{program, runtimes};
-use crate::config::DEFAULT_ENGINE_SOCKET;
-use crate::error::Error;
 use crate::store::{sync_name, write_whole};
-use crate::text::one_line;
 
 /// The directory for units that an administrator installs.
 const OWN_UNITS: &str = "/etc/systemd/system";

@@ -4,16 +4,16 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use gossip::invitation::Token;
+use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
+use node_state::error::Error;
+use node_state::text::allow_udp;
 
 use super::choices::Choices;
 use super::config_document::ConfigDocument;
 use crate::certificates;
 use crate::client::block_on;
-use crate::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
-use crate::error::Error;
 use crate::region::{address, displacement};
 use crate::store::{known_hosts, save_displaced_seeds};
-use crate::text::allow_udp;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 

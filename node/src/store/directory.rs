@@ -13,13 +13,13 @@ use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::trust::statement::{Authorities, Revocation};
 use gossip::{KnownHost, View};
+use node_state::host::Event;
+use node_state::host::model::{HostItems, Item, ItemId};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::file::{Durability, create_directory, if_found, remove, replace};
 use super::{DockerNetwork, Store, StoredState};
-use crate::host::Event;
-use crate::host::model::{HostItems, Item, ItemId};
 
 /// The file that stores the other hosts of the region.
 const VIEW: &str = "view.json";

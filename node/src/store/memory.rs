@@ -8,12 +8,12 @@ use std::time::Duration;
 use gossip::View;
 use gossip::id::HostId;
 use gossip::trust::Statements;
+use node_state::host::Event;
+use node_state::host::model::{Item, ItemId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{DockerNetwork, Store, StoredState};
-use crate::host::Event;
-use crate::host::model::{Item, ItemId};
 
 /// A store in memory. Clones share their contents, so that a restarted agent finds them.
 #[derive(Debug, Clone, Default)]

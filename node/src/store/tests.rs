@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use gossip::id::NetworkId;
 use gossip::record::{MemberState, NetworkRecord};
+use node_state::host::model::{Entry, Item, ItemFile};
+use node_state::host::projection::fixtures;
 
 use super::file::{Durability, replace};
 use super::{DirStore, MemoryStore, Store};
-use crate::host::model::{Entry, Item, ItemFile};
-use crate::host::projection::fixtures;
 
 #[tokio::test]
 async fn a_docker_network_is_found_by_its_id_and_no_id_names_another_file() {

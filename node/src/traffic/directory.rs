@@ -8,9 +8,9 @@ use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
 use netplumb::state::PublicKey;
+use node_state::host::projection::address6;
 
 use super::map::Workload;
-use crate::host::projection::address6;
 
 /// A member as one end of a connection.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use gossip::id::{AppId, NetworkId};
+use node_state::text::printable;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::directory::Party;
 use super::exchanges::{Exchange, PATH_BYTES_MAX};
-use crate::text::printable;
 
 /// How many requests a log keeps.
 pub(super) const REQUESTS_MAX: usize = 1000;

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use gossip::id::{HostId, MemberId, Name, NetworkId};
+use node_state::host::policy::RuleMode;
+use node_state::text::printable;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::host::policy::RuleMode;
-use crate::text::printable;
-use crate::text::schema;
 
 /// The traffic in one network, on all of its hosts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

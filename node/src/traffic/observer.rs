@@ -10,6 +10,9 @@ use netplumb::nft::flows::{self, Flows};
 use netplumb::state::InterfaceRef;
 use netplumb::traffic::tcp_sockets;
 use netplumb::{Kernel, netns};
+use node_state::host::model::Entry;
+use node_state::host::projection;
+use node_state::metrics::Samples;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -20,9 +23,6 @@ use super::report::HostReport;
 use super::tally::{MemberReading, SocketSummary, Tally};
 use super::tap::Tap;
 use crate::agent::AgentState;
-use crate::host::model::Entry;
-use crate::host::projection;
-use crate::metrics::Samples;
 
 /// How long a reading is reused, regardless of the number of callers.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -10,6 +10,9 @@ use gossip::liveness::Liveness::Alive;
 use gossip::record::MemberState;
 use netplumb::nft::flows::Flows;
 use netplumb::state::PublicKey;
+use node_state::host::model::Entry;
+use node_state::host::projection::fixtures::{entry, pn, view};
+use node_state::metrics::{Metrics, Samples};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -18,9 +21,6 @@ use super::directory::Party;
 use super::exchanges::Exchange;
 use super::tally::{MemberReading, Tally};
 use super::*;
-use crate::host::model::Entry;
-use crate::host::projection::fixtures::{entry, pn, view};
-use crate::metrics::{Metrics, Samples};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 240, 0, 2);
 

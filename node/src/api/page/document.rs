@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
+use node_state::text::{count, size};
 
 use super::markup::{Tone, escape, prose, section};
 use super::network;
@@ -13,7 +14,6 @@ use crate::agent::AgentState;
 use crate::api::v1::status::Status;
 use crate::client::http::segment;
 use crate::paths::report::PathDetail;
-use crate::text::{count, size};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");

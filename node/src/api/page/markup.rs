@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use crate::text::printable;
+use node_state::text::printable;
 
 /// A health level. Each value has a symbol, so that nothing depends on colour alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,11 +7,11 @@ use gossip::View;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
+use node_state::host::projection::Readiness;
+use node_state::text::{count, rate};
 
 use super::markup::{Tone, escape, number};
 use crate::client::http::segment;
-use crate::host::projection::Readiness;
-use crate::text::{count, rate};
 use crate::traffic::{Edge, TrafficMap, Workload};
 
 /// Maximum number of failing edges per client that get priority, so that a port scanner cannot fill the map.

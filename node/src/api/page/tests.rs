@@ -2,10 +2,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
+use node_state::host::projection::fixtures::{entry, pn, view};
 
 use super::markup::Tone;
 use super::*;
-use crate::host::projection::fixtures::{entry, pn, view};
 use crate::traffic::{Gap, Workload};
 
 fn edge(from: &str, to: &str) -> Edge {

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use gossip::id::HostId;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Confirmations;
-use crate::text::schema;
 
 /// The hosts on which a change is in force.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

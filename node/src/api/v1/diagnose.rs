@@ -10,6 +10,9 @@ use axum::extract::State;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::view::Host;
+use node_state::error::Error;
+use node_state::host::policy::{AppSelector, RulePorts};
+use node_state::text::schema;
 use rand::seq::IteratorRandom as _;
 use schemars::JsonSchema;
 
@@ -27,9 +30,7 @@ use crate::diagnosis::explain::{
     Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, Step, balance_step,
     check_path, listen_step, outdated_host, rules_step, target_steps,
 };
-use crate::error::Error;
 use crate::forwards::probe::ProbeTargets;
-use crate::host::policy::{AppSelector, RulePorts};
 use crate::members::listeners;
 use crate::networks::subnets::hidden_routes;
 use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
@@ -37,7 +38,6 @@ use crate::paths::fault::PathEvidence;
 use crate::paths::port_probe::PortProbe;
 use crate::paths::report::{PathDetail, PathKind};
 use crate::paths::{DescribePath, other_vxlan_port};
-use crate::text::schema;
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -73,7 +73,7 @@ pub(crate) async fn explain(
     };
     let name = &find::meant_name(&state, &api.config.dns.zone, &query.from, name);
     let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name)?;
-    crate::host::limit::check(&state.here, &state.view, from.network)?;
+    node_state::host::limit::check(&state.here, &state.view, from.network)?;
     let stable = find::stable_address(&state, name, &from, &to);
     Ok(Json(explain_path(&api, from, to, stable, ports).await))
 }

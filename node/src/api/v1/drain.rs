@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use node_state::error::Error;
+use node_state::host::model::Entry;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +14,6 @@ use super::find;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::error::Error;
-use crate::host::model::Entry;
 use crate::members::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
 
 /// With the time for confirmations and last answers, a drain stays within the time for which `warren drain` waits.

@@ -8,6 +8,9 @@ use axum::extract::State;
 use futures::{StreamExt as _, stream};
 use gossip::Liveness;
 use gossip::id::HostId;
+use node_state::error::Error;
+use node_state::finding::Finding;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +18,6 @@ use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::problem::Rejection;
 use crate::diagnosis::ListFindings;
-use crate::error::Error;
-use crate::finding::Finding;
-use crate::text::schema;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many hosts are asked at a time.

@@ -3,15 +3,15 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::NoContent;
+use node_state::error::Error;
+use node_state::host::model::Forward;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::error::Error;
 use crate::forwards::{ForwardRow, StartedForward};
-use crate::host::model::Forward;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct ForwardPath {

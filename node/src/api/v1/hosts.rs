@@ -8,16 +8,16 @@ use axum::response::NoContent;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::view::Host;
+use node_state::host::limit;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::{Path, Query};
 use crate::api::problem::Rejection;
-use crate::host::limit;
 use crate::paths::plan::from_outside;
 use crate::paths::report::PathDetail;
-use crate::text::schema;
 
 /// A host of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

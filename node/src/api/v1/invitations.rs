@@ -7,6 +7,11 @@ use axum::Json;
 use axum::extract::State;
 use gossip::Limit;
 use gossip::id::{HostId, IdOrName, NetworkId};
+use node_state::config::{GOSSIP_PORT, seed};
+use node_state::error::Error;
+use node_state::host::allocation::networks::Networks;
+use node_state::host::model::INVITATION_LIFETIME_MAX;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,13 +20,8 @@ use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
 use crate::certificates::invitations::{self, InvitationList, InvitationRow, invitation_id};
 use crate::certificates::{InvitationTerms, limits};
-use crate::config::{GOSSIP_PORT, seed};
-use crate::error::Error;
-use crate::host::allocation::networks::Networks;
-use crate::host::model::INVITATION_LIFETIME_MAX;
 use crate::networks::NetworkChange;
 use crate::region::address;
-use crate::text::schema;
 
 /// How long a new host is called at most.
 const CALL_MAX: Duration = Duration::from_secs(3600);

@@ -11,6 +11,10 @@ use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, NetworkRecord};
+use node_state::error::Error;
+use node_state::host::allocation::networks::Networks;
+use node_state::host::policy::{AllowRule, DenialCount, RuleMode};
+use node_state::text::schema;
 use schemars::JsonSchema;
 
 use serde::{Deserialize, Serialize};
@@ -20,11 +24,7 @@ use crate::api::problem::Rejection;
 
 use crate::agent::{HostRequest, ask_hosts, hosts_of};
 use crate::api::input::Query;
-use crate::error::Error;
-use crate::host::allocation::networks::Networks;
-use crate::host::policy::{AllowRule, DenialCount, RuleMode};
 use crate::rules::{ReportDenied, observed};
-use crate::text::schema;
 use crate::traffic::ReportTraffic;
 use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 
@@ -229,7 +229,7 @@ fn networks_of(view: &View, app: Option<&IdOrName<AppId>>) -> BTreeSet<NetworkId
 fn find_network(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<(NetworkId, NetworkRecord), Error> {
     let network = written.id(&api.config.region);
     let state = api.agent.handle.snapshot();
-    crate::host::limit::check(&state.here, &state.view, network)?;
+    node_state::host::limit::check(&state.here, &state.view, network)?;
     let not_found = || {
         Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks")
     };

@@ -8,6 +8,13 @@ use axum::extract::State;
 use axum::response::NoContent;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::MemberState;
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::host::allocation::MemberKey;
+use node_state::host::model::Entry;
+use node_state::host::projection;
+use node_state::host::projection::{ListedFlags, Readiness};
+use node_state::text::{self, schema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -16,16 +23,9 @@ use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path, Query};
 use crate::api::problem::Rejection;
-use crate::config::Config;
-use crate::error::Error;
-use crate::host::allocation::MemberKey;
-use crate::host::model::Entry;
-use crate::host::projection;
-use crate::host::projection::{ListedFlags, Readiness};
 use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
 use crate::members::{Propagation, listeners};
 use crate::region::seeds_unreachable;
-use crate::text::{self, schema};
 
 /// A member of a network: an attached container.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

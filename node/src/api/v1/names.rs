@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use axum::Json;
 use axum::extract::State;
 use gossip::id::{AppId, IdOrName};
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,6 @@ use super::lookup::{self, Lookup};
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;
-use crate::text::schema;
 
 /// A private name with its addresses.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -9,6 +9,12 @@ use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::record::MemberState;
 use gossip::view::Host;
 use ipnet::Ipv6Net;
+use node_state::error::Error;
+use node_state::host::allocation;
+use node_state::host::allocation::networks::Networks;
+use node_state::host::policy::RuleMode;
+use node_state::host::projection;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -16,14 +22,8 @@ use super::status::NetworkClaims;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::error::Error;
-use crate::host::allocation;
-use crate::host::allocation::networks::Networks;
-use crate::host::policy::RuleMode;
-use crate::host::projection;
 use crate::networks::NetworkChange;
 use crate::networks::records::remove_if_unused;
-use crate::text::schema;
 
 /// A network of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -3,15 +3,15 @@
 use axum::Json;
 use axum::extract::State;
 use gossip::id::HostId;
+use node_state::error::Error;
+use node_state::host::model::Entry;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::api::problem::Rejection;
-use crate::error::Error;
-use crate::host::model::Entry;
-use crate::text::schema;
 
 /// Confirms which host to reset.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

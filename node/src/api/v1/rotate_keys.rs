@@ -4,15 +4,15 @@ use axum::Json;
 use axum::extract::State;
 use gossip::id::{MemberId, Name, NetworkId};
 use gossip::record::MemberState;
+use node_state::error::Error;
+use node_state::host::model::Entry;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::api::problem::Rejection;
-use crate::error::Error;
-use crate::host::model::Entry;
-use crate::text::schema;
 
 /// Which members get new keys.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

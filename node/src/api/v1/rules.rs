@@ -5,6 +5,10 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::extract::State;
 use gossip::id::{IdOrName, Name, NetworkId};
+use node_state::error::Error;
+use node_state::host::allocation::networks::Networks;
+use node_state::host::policy::{AllowRule, Policy, PolicyEdit, RuleMode};
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,12 +19,8 @@ use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::error::Error;
-use crate::host::allocation::networks::Networks;
-use crate::host::policy::{AllowRule, Policy, PolicyEdit, RuleMode};
 use crate::rules::check_hosts_enforce;
 use crate::rules::observed::{self, Suggestions};
-use crate::text::schema;
 use crate::traffic::Gap;
 
 /// The rules of a network.

@@ -8,6 +8,11 @@ use axum::extract::State;
 use gossip::id::{HostId, Name, NetworkId, Region};
 use gossip::record::NetworkRecord;
 use netplumb::engine::EngineStatus;
+use node_state::finding::{Finding, Severity};
+use node_state::host::allocation::Ledger;
+use node_state::host::allocation::ledger::AddressCounts;
+use node_state::host::{ClockStanding, Event};
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,12 +20,7 @@ use crate::agent::stopping;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;
-use crate::finding::{Finding, Severity};
-use crate::host::allocation::Ledger;
-use crate::host::allocation::ledger::AddressCounts;
-use crate::host::{ClockStanding, Event};
 use crate::region::not_ready;
-use crate::text::schema;
 
 /// The state of an agent and its region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -237,7 +237,11 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         certificate_expires: api.metrics.certificate_expiry(),
         clock_doubted: state.clock == ClockStanding::Doubted,
         issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
-        limit: state.here.limit.is_set().then(|| crate::host::limit::names(&state.here.limit, &state.view)),
+        limit: state
+            .here
+            .limit
+            .is_set()
+            .then(|| node_state::host::limit::names(&state.here.limit, &state.view)),
         restart_needed: api.config.changed_file().is_some() || state.is_leaving(),
         silent_seeds: api.agent.paths.silent_seeds(&state),
         wireguard: api.wireguard.to_owned(),

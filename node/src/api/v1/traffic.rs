@@ -9,14 +9,14 @@ use axum::extract::State;
 use gossip::id::{AppId, HostId, MemberId, Name, NetworkId, ProcessType};
 use netplumb::Kernel as _;
 use netplumb::kernel::Traffic;
+use node_state::host::model::Entry;
+use node_state::host::model::Journal;
+use node_state::host::projection;
+use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
-use crate::host::model::Entry;
-use crate::host::model::Journal;
-use crate::host::projection;
-use crate::text::schema;
 
 /// How long WireGuard uses a session (REJECT_AFTER_TIME).
 const SESSION: Duration = Duration::from_secs(180);
@@ -119,9 +119,9 @@ fn sum(entry: &Entry, peers: &[&Traffic]) -> MemberTraffic {
 mod tests {
     use gossip::record::MemberState;
     use netplumb::state::PublicKey;
+    use node_state::host::projection::fixtures::{entry, pn};
 
     use super::*;
-    use crate::host::projection::fixtures::{entry, pn};
 
     #[test]
     fn counters_of_a_member_are_the_sum_of_its_peers() {

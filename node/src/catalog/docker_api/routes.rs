@@ -13,6 +13,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _, stream};
 use gossip::id::NetworkId;
+use node_state::error::{Error, ErrorKind};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,7 +25,6 @@ use crate::catalog::filters::{CONTAINER_FILTERS, DockerFilters, EVENT_FILTERS, N
 use crate::catalog::listing::{ListedContainer, Listing};
 use crate::catalog::readers::{ServedList, members_of};
 use crate::catalog::shared::Catalog;
-use crate::error::{Error, ErrorKind};
 
 /// How long a caller may take to become a member. Docker starts a container without waiting for that.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);

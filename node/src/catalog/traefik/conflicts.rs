@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use node_state::finding::{Finding, Impact};
+
 use super::config::{ObjectName, ObjectOptions, TraefikContainer, TraefikRoute, comparable};
-use crate::finding::{Finding, Impact};
 
 /// The options that decide which of two routers gets a request.
 const MATCHING_OPTIONS: [&str; 4] = ["rule", "entrypoints", "priority", "tls"];

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use node_state::host::model::RuntimeLabels;
+
 use super::config::{ObjectName, TraefikContainer, TraefikRoute};
-use crate::host::model::RuntimeLabels;
 
 /// The containers that use the name of one service, by their positions.
 #[derive(Default)]

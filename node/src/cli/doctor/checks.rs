@@ -5,18 +5,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use gossip::trust::certificate::Validity;
+use node_state::error::Error;
+use node_state::finding::{Finding, Severity};
+use node_state::text::duration;
 use serde::Serialize;
 
 use crate::api::{HostDiagnosis, RemoteHost, Status};
 use crate::certificates;
 use crate::daemon::ports::PortOwner;
 use crate::diagnosis::explain::PingResult;
-use crate::error::Error;
-use crate::finding::{Finding, Severity};
 use crate::paths::fault::PathFault;
 use crate::paths::report::PathKind;
 use crate::setup::firewall::Blockage;
-use crate::text::duration;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.
 const KERNEL_MIN: (u32, u32) = (5, 14);

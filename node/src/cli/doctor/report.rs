@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
+use node_state::config::Config;
+use node_state::error::Error;
+use node_state::text::without_secrets;
 use serde_json::{Value, json};
 
 use super::checks::CheckResult;
 use crate::client::Client;
-use crate::config::Config;
-use crate::error::Error;
 use crate::setup::{delivery, systemd};
 use crate::store::write_whole;
-use crate::text::without_secrets;
 
 /// The parts of the API that the report quotes.
 const ROUTES: [&str; 7] = ["status", "hosts", "networks", "members", "region", "findings", "events"];

@@ -7,16 +7,16 @@ use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use ipnet::IpNet;
 use netplumb::tables::STABLE_RANGE;
+use node_state::error::Error;
+use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
+use node_state::host::policy::RuleMode;
+use node_state::host::projection::ula;
+use node_state::text::some_names;
 
 use crate::api::{MemberRow, NetworkDetail, NetworkRow};
 use crate::catalog::exposed::check_labels;
 use crate::client::Client;
-use crate::error::Error;
 use crate::forwards::guards::{check_outside_address, check_outside_socket};
-use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
-use crate::host::policy::RuleMode;
-use crate::host::projection::ula;
-use crate::text::some_names;
 
 pub(super) const PORTS_MAX: usize = 64;
 

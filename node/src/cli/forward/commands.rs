@@ -4,6 +4,9 @@ use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_state::error::Error;
+use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
+use node_state::text::some_names;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::json;
 
@@ -15,10 +18,7 @@ use crate::api::NetworkDetail;
 use crate::cli::output::{self, Output, note};
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::error::Error;
 use crate::forwards::{ForwardRow, StartedForward};
-use crate::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
-use crate::text::some_names;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ForwardSubcommand {

@@ -11,6 +11,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use netplumb::engine::privileges::{become_unprivileged, raise_fd_limit};
 use netplumb::netns;
+use node_state::error::{Error, ErrorKind};
+use node_state::host::model::{Forward, ForwardCommand, PortAddress};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use socket2::Socket;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,13 +26,11 @@ use crate::cli::output::note;
 use crate::cli::run::unshare;
 use crate::client::{Client, block_on, member_path};
 use crate::daemon::group::group_id;
-use crate::error::{Error, ErrorKind};
 use crate::forwards::StartedForward;
 use crate::forwards::relay::dialer::Dialer;
 use crate::forwards::relay::faults::RecentFaults;
 use crate::forwards::relay::{listener, tcp, udp};
 use crate::forwards::status::{ForwardStatus, StatusFile, remove_sockets};
-use crate::host::model::{Forward, ForwardCommand, PortAddress};
 use crate::members::attach::{AttachOptions, Balance, Netns};
 
 /// How often the process writes a changed status, and checks whether it has to end.

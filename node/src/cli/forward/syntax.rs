@@ -8,9 +8,9 @@ use std::str::FromStr;
 
 use gossip::id::DomainName;
 use hickory_proto::rr::Name;
+use node_state::host::model::PortAddress;
 
 use super::checks::PORTS_MAX;
-use crate::host::model::PortAddress;
 
 const LISTEN_FORMS: &str = "use a port, an address such as 127.0.0.1:8080, or a path such as /run/api.sock";
 const TARGET_FORM: &str = "use a container's name and its port, such as api:3000; --listen or 8080=api:3000 sets the host's port, and \

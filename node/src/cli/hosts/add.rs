@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use gossip::Limit;
 use gossip::id::HostId;
+use node_state::error::{Error, ErrorKind};
 use serde_json::Value;
 
 use self::addition::Addition;
@@ -18,7 +19,6 @@ use crate::cli::invite::LimitArgs;
 use crate::cli::output::{self, Output};
 use crate::cli::region::replace;
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
 use crate::setup::delivery::{Delivery, LocalBinary, failure};
 use crate::setup::firewall::Access;
 use crate::setup::ssh::{self, Shell, SshTarget, quote};

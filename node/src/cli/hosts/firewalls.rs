@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
+use node_state::config::{Config, DEFAULT_PATH};
+use node_state::error::Error;
+
 use crate::cli::output;
-use crate::config::{Config, DEFAULT_PATH};
-use crate::error::Error;
 use crate::region::address;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::firewall::{self, Access, Firewall, HostPort};

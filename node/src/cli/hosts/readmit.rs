@@ -4,16 +4,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::HostId;
+use node_state::error::{Error, ErrorKind};
+use node_state::text::count;
 use serde::Serialize;
 
 use crate::api::{HostRow, Readmission, RegionDetail};
 use crate::cli::output::{self, Output};
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::error::{Error, ErrorKind};
 use crate::setup::pause;
 use crate::setup::progress::Progress;
-use crate::text::count;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use gossip::invitation::Token;
+use node_state::error::Error;
+use node_state::text::{count, duration, some_names};
 
 use crate::certificates::invitations::{InvitationList, InvitationRow, InvitationState, invitation_id};
 use crate::cli::output::{self, Output, note};
 use crate::client::Client;
-use crate::error::Error;
-use crate::text::{count, duration, some_names};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum InviteCommand {

@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use node_state::config;
+use node_state::metrics;
+
 use crate::api;
 use crate::cli;
-use crate::config;
-use crate::metrics;
 
 const NOTE: &str = "<!-- `make reference` writes this page from the code. -->\n\n";
 

@@ -11,6 +11,8 @@ use std::time::Duration;
 use gossip::id::HostId;
 use gossip::trust::Trust;
 use gossip::trust::key::SigningKey;
+use node_state::error::{Error, ErrorKind};
+use node_state::text::count;
 use serde::Serialize;
 
 use super::signing::{SigningArgs, publish};
@@ -20,11 +22,9 @@ use crate::certificates::statements::{add_issuer, drop_retiring, retire_issuer, 
 use crate::certificates::{self, CA_KEY, NEXT_CA_KEY};
 use crate::cli::output::{self, Output};
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
 use crate::setup::pause;
 use crate::setup::progress::Progress;
 use crate::store::sync_name;
-use crate::text::count;
 
 /// How often to check whether the hosts have renewed their certificates.
 const POLL: Duration = Duration::from_millis(500);

@@ -1,6 +1,7 @@
 //! The option `--replace` of `warren hosts add` and `warren invite`: makes way for the successor of a lost host.
 
 use gossip::id::HostId;
+use node_state::error::Error;
 
 use super::authorities;
 use super::signing::{SigningArgs, publish};
@@ -10,7 +11,6 @@ use crate::certificates::statements::{add_issuer, hosts_losing_trust, revoke};
 use crate::cli::output;
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::error::Error;
 use crate::setup::pending::PendingStep;
 
 /// What the user has asked for.

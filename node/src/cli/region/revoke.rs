@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
+use node_state::error::{Error, ErrorKind};
 use serde::Serialize;
 
 use super::signing;
@@ -13,7 +14,6 @@ use crate::certificates::statements::{hosts_losing_trust, revoke};
 use crate::cli::confirmed;
 use crate::cli::output::{self, Output};
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
 
 #[derive(Debug, clap::Args)]
 #[command(

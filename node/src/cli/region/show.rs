@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
+use node_state::error::Error;
+use node_state::host::rfc3339;
 use time::UtcOffset;
 
 use crate::api::RegionDetail;
 use crate::cli::output::{Output, columns};
 use crate::client::Client;
-use crate::error::Error;
-use crate::host::rfc3339;
 
 pub fn run(client: &Client, out: &Output) -> Result<ExitCode, Error> {
     let region: RegionDetail = client.get("/v1/region")?;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use gossip::trust::authority::Authority;
 use gossip::trust::key::SigningKey;
 use gossip::trust::{Statements, Trust};
+use node_state::error::Error;
 
 use crate::api::{RegionDetail, SignedStatements};
 use crate::certificates;
 use crate::client::Client;
-use crate::error::Error;
 
 /// Maximum number of revocations per request.
 const BATCH: usize = 100;

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{first_release_name, from_pem_file};
+use node_state::error::Error;
 
 use super::HOST_DAYS;
 use crate::certificates::{CA_KEY, ca_files};
 use crate::cli::output::Output;
-use crate::error::Error;
 use crate::store::{gone, sync_name};
 
 /// The subdirectory that keeps the old files.

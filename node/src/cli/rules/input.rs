@@ -5,10 +5,10 @@ use std::io::Read as _;
 use std::path::Path;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_state::error::Error;
+use node_state::host::policy::{AllowRule, RULES_MAX, parse_rules};
 
 use crate::cli::output::note;
-use crate::error::Error;
-use crate::host::policy::{AllowRule, RULES_MAX, parse_rules};
 
 /// The longest file with rules.
 const FILE_BYTES_MAX: u64 = 4 << 20;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use node_state::config::Config;
+use node_state::error::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 
 use crate::api::NetworkDetail;
 use crate::certificates;
 use crate::cli::output;
 use crate::client::{Client, block_on};
-use crate::config::Config;
-use crate::error::{Error, ErrorKind};
 use crate::runtimes::disconnections::{Disconnection, region_cas};
 use crate::runtimes::docker::engine::Engine;
 

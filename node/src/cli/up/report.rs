@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::stand_in::is_private;
+use node_state::config::{Config, DEFAULT_PATH};
+use node_state::error::{Error, ErrorKind};
+use node_state::text::count;
 use serde::Serialize;
 
 use super::reconnect::reconnect_all;
@@ -15,16 +18,13 @@ use crate::certificates::CA_KEY;
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
 use crate::client::Client;
-use crate::config::{Config, DEFAULT_PATH};
 use crate::daemon::service;
-use crate::error::{Error, ErrorKind};
 
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::paths::{self, PathCheckResult};
 use crate::setup::pause;
 use crate::setup::pending::PendingStep;
 use crate::setup::progress::Progress;
-use crate::text::count;
 
 /// How long the agent may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -19,18 +19,18 @@ use gossip::testing::MemoryNetwork;
 use gossip::trust::Statements;
 use gossip::{View, Wire as _};
 use netplumb::state::NetnsRef;
+use node_state::config::Dns;
+use node_state::host::Event;
+use node_state::host::model::{Item, ItemId};
+use node_state::host::projection::fixtures::entry;
 use resolver::Sockets;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{PANIC_EXIT_CODE, exit_on_panic};
 use crate::assembly::fixtures;
-use crate::config::Dns;
 use crate::connections::{Limit, serve};
 use crate::dns::{DnsService, DnsSockets};
-use crate::host::Event;
-use crate::host::model::{Item, ItemId};
-use crate::host::projection::fixtures::entry;
 use crate::store::{DockerNetwork, MemoryStore, Store, StoredState};
 
 const CASE: &str = "WARREN_TEST_PANIC";
@@ -131,8 +131,11 @@ impl io::Write for Log {
 async fn break_name_server() {
     let dns = Dns { forward: false, ..Dns::default() };
     let mut service = DnsService::new(&dns, Arc::new(NotAccepting));
-    let journal =
-        crate::host::model::Journal::restore(Vec::new(), Default::default(), tokio::time::Instant::now());
+    let journal = node_state::host::model::Journal::restore(
+        Vec::new(),
+        Default::default(),
+        tokio::time::Instant::now(),
+    );
     service.listen(&entry(1, MemberState::Ready), &journal).unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use netplumb::sockets::{EPHEMERAL_PORTS_START, Listener};
 use netplumb::tables::IpProtocol;
+use node_state::host::policy::RulePorts;
+use node_state::host::projection::address6;
 
 use super::steps::{failed, not_reported, ok, unknown};
 use super::{PathEnd, Step, StepKind};
 use crate::forwards::probe::TargetState;
-use crate::host::policy::RulePorts;
-use crate::host::projection::address6;
 use crate::members::listeners::written;
 
 /// `ports` are those that the client connects to, if that is known.

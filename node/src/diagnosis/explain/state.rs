@@ -10,9 +10,9 @@ use netplumb::observed::{Observed, ObservedPeer, TAP, port_name};
 use netplumb::op::{BindingChange, ContainerChange, FabricChange, Op};
 use netplumb::plan::{Prune, diff};
 use netplumb::state::{Desired, Mac, Network, OwnedObjects, Peer, PublicKey, Vtep};
+use node_state::host::projection;
 
 use super::{Comparison, Deviation, KernelPath, LocalMember, PathQuery, PathState, RemoteMember, StepKind};
-use crate::host::projection;
 
 /// The facts about the path that come from the agent's state rather than from the kernel.
 #[derive(Debug, Clone)]

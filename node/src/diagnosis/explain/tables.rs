@@ -3,10 +3,11 @@
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 
+use node_state::host::policy::{AllowRule, AppSelector, Policy, RuleMode, RulePorts};
+use node_state::text::count;
+
 use super::steps::{failed, not_reported, ok};
 use super::{HostSide, PathEnd, Step, StepKind};
-use crate::host::policy::{AllowRule, AppSelector, Policy, RuleMode, RulePorts};
-use crate::text::count;
 
 /// How many addresses or rules a step lists.
 const LISTED_MAX: usize = 5;

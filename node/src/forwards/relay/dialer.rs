@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use node_state::host::model::{ForwardedPort, PortAddress};
+use node_state::host::projection::PATIENCE;
 use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::unix::AsyncFd;
@@ -15,8 +17,6 @@ use super::faults::RecentFaults;
 use super::lookup::{LOOKUP_TIMEOUT, OutsideName, query_private};
 use super::stream::register;
 use crate::forwards::guards::{check_outside_address, check_outside_socket};
-use crate::host::model::{ForwardedPort, PortAddress};
-use crate::host::projection::PATIENCE;
 
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a container may take to accept a connection before the next is tried.

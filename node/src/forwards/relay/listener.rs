@@ -5,14 +5,14 @@ use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::os::unix::fs::lchown;
 use std::path::Path;
 
+use node_state::error::Error;
+use node_state::host::model::{ForwardedPort, PortAddress};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::datagrams::report_called_address;
-use crate::error::Error;
 use crate::forwards::status::remove_stale_socket;
-use crate::host::model::{ForwardedPort, PortAddress};
 
 const BACKLOG: i32 = 4096;
 

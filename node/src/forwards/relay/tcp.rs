@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use node_state::host::model::ForwardCommand;
 use rustix::process::{Resource, getrlimit};
 use socket2::Socket;
 use tokio::io::Interest;
@@ -14,7 +15,6 @@ use tokio::time::sleep;
 use super::dialer::Dialer;
 use super::listener;
 use super::stream::{StreamEnd, register};
-use crate::host::model::ForwardCommand;
 
 const CONNECTIONS_MAX: u64 = 8192;
 /// The descriptors that a process needs besides two for each connection.

@@ -8,10 +8,10 @@ use gossip::port::Port;
 use gossip::record::Discovery;
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
+use node_state::error::Error;
+use node_state::host::model::Entry;
 
 use super::check_naming;
-use crate::error::Error;
-use crate::host::model::Entry;
 
 /// The first step: a request to reserve an address.
 #[derive(Debug, Clone)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use netplumb::kernel::Kernel;
 use netplumb::sockets::ServedConnection;
+use node_state::host::model::Entry;
+use node_state::text::count;
 use tokio::time::{Instant, sleep};
 
 use super::{Drain, INTERVAL};
-use crate::host::model::Entry;
-use crate::text::count;
 
 /// How long a drain without options waits for a connection on which only the client sends.
 const ONE_WAY_TIME: Duration = Duration::from_secs(5);

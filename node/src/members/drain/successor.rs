@@ -7,10 +7,10 @@ use gossip::View;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
+use node_state::host::model::Entry;
 use tokio::time::sleep;
 
 use super::{Drain, INTERVAL, was_drained};
-use crate::host::model::Entry;
 use crate::members::listeners;
 use crate::members::replicas::{self, Handover, Prospect, Replica};
 

@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::AsFd as _;
 
 use netplumb::netlink::underlay_mtu;
+use node_state::error::Error;
 
-use crate::error::Error;
 use crate::members::attach::AttachResponse;
 
 /// Checks that the member's interface, address and route are in the namespace at `path`. If no agent describes the member, its

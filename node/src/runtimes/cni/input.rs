@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use gossip::id::{AppId, IdOrName, ProcessType};
+use node_state::config::NamespaceGrant;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::config::NamespaceGrant;
 use crate::runtimes::orchestrators::http::or_empty;
 
 /// The network's configuration.

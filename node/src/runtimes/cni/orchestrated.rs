@@ -4,19 +4,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gossip::id::{IdOrName, NetworkId};
+use node_state::config::Nomad;
+use node_state::error::Error;
+use node_state::host::model::PlacementId;
+use node_state::text::placement_names::alias;
 use serde_json::{Value, json};
 
 use super::input::{Orchestrator, OrchestratorKeys};
 use super::{BAD_CONFIG, BAD_ENVIRONMENT, CniError, Invocation, MemberOptions, names};
 use crate::client::{block_on, container_path, member_path};
-use crate::config::Nomad;
-use crate::error::Error;
-use crate::host::model::PlacementId;
 use crate::members::attach::AttachOptions;
 use crate::runtimes::orchestrators::kubernetes::{self, pod};
 use crate::runtimes::orchestrators::nomad::outside::OutsideLink;
 use crate::runtimes::orchestrators::sandbox;
-use crate::text::placement_names::alias;
 
 impl Invocation {
     /// Answers ADD, DEL and CHECK. The other commands concern all containers of the host, so they must not depend on the agent.

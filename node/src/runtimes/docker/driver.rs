@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use netplumb::netlink::remove_returned_interface;
+use node_state::error::{Error, ErrorKind};
+use node_state::host::model::Entry;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::engine::{self, Network};
 use super::{Driver, ipam, labels, options, wire};
-use crate::error::{Error, ErrorKind};
-use crate::host::model::Entry;
 use crate::members::attach::{EndpointBinding, MemberSpec};
 use crate::store::{DockerNetwork, Store as _};
 

@@ -5,12 +5,12 @@ use std::str::FromStr;
 
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;
+use node_state::error::Error;
+use node_state::host::allocation;
+use node_state::host::model::RuntimeEndpoint;
 use serde_json::{Value, json};
 
 use super::{Driver, wire};
-use crate::error::Error;
-use crate::host::allocation;
-use crate::host::model::RuntimeEndpoint;
 use crate::networks::subnets::{nets_of_hosts, new_subnet};
 
 /// The address space of this driver's pools.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use gossip::id::{AppId, IdOrName, Name};
 use gossip::record::Discovery;
+use node_state::error::Error;
+use node_state::host::model::RuntimeLabels;
 
-use crate::error::Error;
-use crate::host::model::RuntimeLabels;
 use crate::members::attach::{Balance, MemberSpec, app_of_container};
 use crate::runtimes::spelling;
 

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
+use node_state::error::ErrorKind;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::engine::{Engine, Listed};
-use crate::error::ErrorKind;
 
 /// How long to wait for Docker's first response. Its API does not respond while it is starting.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,10 +7,9 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use node_state::error::Error;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-
-use crate::error::Error;
 
 /// Podman's lists of containers, next to the containers' directories. The second one lists containers that a reboot
 /// removes. If neither exists, the container is not Podman's.

@@ -10,6 +10,7 @@ mod services;
 
 use std::path::Path;
 
+use node_state::host::model::PlacementId;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -19,7 +20,6 @@ use super::http::{self, TIMEOUT, within};
 use super::placements::{self, PlacementReport};
 use crate::api::ApiState;
 use crate::client::http::segment;
-use crate::host::model::PlacementId;
 
 /// Never returns.
 pub async fn follow(api: ApiState) {

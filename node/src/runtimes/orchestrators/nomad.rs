@@ -9,6 +9,9 @@ mod reload;
 
 use std::time::Duration;
 
+use node_state::config::Nomad;
+use node_state::finding::{Finding, Impact};
+use node_state::host::model::PlacementId;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -16,9 +19,6 @@ pub use self::modes::remove_stamp;
 use super::http::{ApiAccess, ApiConnection, read_text};
 use super::placements::{self, PlacementReport};
 use crate::api::ApiState;
-use crate::config::Nomad;
-use crate::finding::{Finding, Impact};
-use crate::host::model::PlacementId;
 
 const RULES_INTERVAL: Duration = Duration::from_secs(15);
 

@@ -7,6 +7,7 @@ mod tracker;
 use std::sync::Arc;
 
 use gossip::id::MemberId;
+use node_state::host::model::{Entry, Journal, PlacementId};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -17,7 +18,6 @@ use self::tracker::PlacementTracker;
 use super::sandbox;
 use crate::agent::{AgentState, Handle, TICK};
 use crate::api::ApiState;
-use crate::host::model::{Entry, Journal, PlacementId};
 use crate::members::claim_ordinal;
 
 /// Follows the reports for the members whose placement `is_own`. Never returns.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_state::error::Error;
+use node_state::host::model::Entry;
 
-use crate::error::Error;
-use crate::host::model::Entry;
 use crate::members::attach::{AttachOptions, AttachRequest, MemberSpec, Netns, app_of_container};
 use crate::runtimes::docker::engine::Container;
 use crate::runtimes::docker::labels;
@@ -94,8 +94,9 @@ pub(super) fn request(
 
 #[cfg(test)]
 mod tests {
+    use node_state::error::ErrorKind;
+
     use super::*;
-    use crate::error::ErrorKind;
 
     const PN: &str = "pn-ad0fd6a1-d05e-40ea-bf63-c4f8a75a9d8c";
     const AP: &str = "ap-a71da13f-7c70-4c00-a644-eee8558d8053";

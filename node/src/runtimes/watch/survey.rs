@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
+use node_state::finding::{Finding, Impact};
+use node_state::host::model::{Entry, Inventory, Journal, LabelHashes, RuntimeLabels};
+use node_state::text::{count, shell_word};
 
 use super::member::NETWORK;
 use crate::catalog::LocalContainer;
-use crate::finding::{Finding, Impact};
-use crate::host::model::{Entry, Inventory, Journal, LabelHashes, RuntimeLabels};
 use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
 use crate::runtimes::internal::BridgeChoices;
-use crate::text::{count, shell_word};
 
 /// The containers of a runtime, running or not, and its networks that warren drives.
 #[derive(Default)]

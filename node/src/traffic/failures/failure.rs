@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
+use node_state::finding::Finding;
+use node_state::host::allocation::Ledger;
+use node_state::host::policy::{AllowRule, AppSelector, RuleMode};
+use node_state::text::member_name;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::AgentState;
-use crate::finding::Finding;
-use crate::host::allocation::Ledger;
-use crate::host::policy::{AllowRule, AppSelector, RuleMode};
-use crate::text::member_name;
 
 /// How a connection fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -7,15 +7,15 @@ use gossip::id::MemberId;
 use gossip::record::MemberState;
 use netplumb::nft::flows;
 use netplumb::traffic::{TcpStatistics, tcp_sockets, tcp_statistics};
+use node_state::finding::Finding;
+use node_state::host::model::Entry;
+use node_state::host::policy::Denials;
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
 use super::sightings::{ConnectionReading, Sightings};
 use super::streaks::{PAUSE_MAX, Streaks};
 use crate::agent::AgentState;
-use crate::finding::Finding;
-use crate::host::model::Entry;
-use crate::host::policy::Denials;
 
 /// How many members a short round reads. Listing one member's sockets scans the socket table of the whole host.
 const RETRYING_MAX: usize = 4;

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gossip::id::{HostId, MemberId, NetworkId};
+use node_state::host::policy::{AllowRule, AppSelector};
 use tokio::time::Instant;
 
 use super::failure::{FailedConnection, FailureKind};
-use crate::host::policy::{AllowRule, AppSelector};
 
 /// How long connections must have failed, and how many rounds must have seen a new attempt.
 const LASTING: Duration = Duration::from_secs(60);

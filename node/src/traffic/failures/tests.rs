@@ -1,11 +1,11 @@
 use std::time::Duration;
 
 use gossip::record::MemberState;
+use node_state::host::projection::fixtures::entry;
 use tokio::time::Instant;
 
 use super::failure::{ConnectionEnd, FailedConnection, FailureKind};
 use super::streaks::Streaks;
-use crate::host::projection::fixtures::entry;
 
 /// A replica of `db`, and a port.
 type Attempt = (u64, u64);

@@ -1,9 +1,9 @@
 //! Exports the tally as metrics. Pure.
 
+use node_state::metrics::Samples;
 use tokio::time::Instant;
 
 use super::{Tally, is_recent};
-use crate::metrics::Samples;
 
 /// The values of the `status` label, in the order of `Totals::statuses`.
 const STATUSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];

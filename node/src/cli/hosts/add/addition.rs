@@ -7,6 +7,8 @@ use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::Token;
 use gossip::trust::certificate::HostCertificate;
+use node_state::config::GOSSIP_PORT;
+use node_state::error::{Error, ErrorCode};
 
 use super::AddArgs;
 use crate::api::{Invitation, InvitationRequest, RegionDetail};
@@ -15,8 +17,6 @@ use crate::cli::output::{self, Output};
 use crate::cli::region::replace::{self, Replacement};
 use crate::cli::up::IN_FOREGROUND;
 use crate::client::Client;
-use crate::config::GOSSIP_PORT;
-use crate::error::{Error, ErrorCode};
 use crate::setup::delivery::{Delivery, UP_WITHOUT_SYSTEMD, inspect};
 use crate::setup::firewall::HostPort;
 use crate::setup::pause;

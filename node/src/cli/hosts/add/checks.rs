@@ -6,16 +6,16 @@ use gossip::Limit;
 use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use gossip::trust::certificate::CertificateHash;
+use node_state::error::{Error, ErrorKind};
+use node_state::text::count;
 
 use super::AddArgs;
 use crate::api::{MemberRow, NetworkDetail, RegionDetail};
 use crate::certificates::limits;
 use crate::cli::output;
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
 use crate::setup::inspection::Inspection;
 use crate::store::remember_limit;
-use crate::text::count;
 
 /// What the machine is to this region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

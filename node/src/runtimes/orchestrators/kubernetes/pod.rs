@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use node_state::config::NamespaceGrant;
+use node_state::finding::Finding;
+use node_state::host::model::PlacementId;
 use serde::Deserialize;
 
-use crate::config::NamespaceGrant;
-use crate::finding::Finding;
-use crate::host::model::PlacementId;
 use crate::members::ignored_option;
 use crate::runtimes::orchestrators::placements::{Placement, PlacementState};
 

@@ -7,6 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use node_state::config::Config;
+use node_state::finding::Finding;
+use node_state::host::allocation::Ledger;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -14,9 +17,6 @@ use tokio::time::sleep;
 use super::kubeconfig;
 use crate::agent::AgentState;
 use crate::api::ApiState;
-use crate::config::Config;
-use crate::finding::Finding;
-use crate::host::allocation::Ledger;
 use crate::networks::subnets::is_assigned_from;
 use crate::runtimes::orchestrators::http::or_empty;
 

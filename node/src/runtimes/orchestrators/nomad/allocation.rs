@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use node_state::finding::Finding;
+use node_state::text::shell_word;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::finding::Finding;
 use crate::runtimes::orchestrators::http::or_empty;
 use crate::runtimes::orchestrators::placements::{Placement, PlacementState};
-use crate::text::shell_word;
 
 /// The events with which a task that is still called running begins to end.
 const ENDING: [&str; 4] = ["Killing", "Restart Signaled", "Waiting for shutdown delay", "Terminated"];

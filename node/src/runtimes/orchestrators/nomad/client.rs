@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use node_state::config::{Config, Nomad};
+use node_state::finding::Finding;
+use node_state::host::model::PlacementId;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -12,9 +15,6 @@ use tokio::time::{sleep, timeout};
 use super::allocation::{NomadAllocation, NomadChecks};
 use super::{attached, connect, is_running, modes};
 use crate::api::ApiState;
-use crate::config::{Config, Nomad};
-use crate::finding::Finding;
-use crate::host::model::PlacementId;
 use crate::runtimes::orchestrators::http::{ApiConnection, TIMEOUT, json, within};
 use crate::runtimes::orchestrators::placements::PlacementReport;
 

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::{fs, io};
 
 use blake2::{Blake2s256, Digest as _};
+use node_state::config::{Config, Nomad};
+use node_state::finding::Finding;
+use node_state::text::shell_word;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -12,12 +15,9 @@ use super::outside;
 use super::reload::{NomadReloads, load_marker};
 use crate::agent::TICK;
 use crate::api::ApiState;
-use crate::config::{Config, Nomad};
-use crate::finding::Finding;
 use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
 use crate::runtimes::orchestrators::cni_lists::{self, PluginList};
 use crate::store::write_whole;
-use crate::text::shell_word;
 
 const STAMP: &str = "warren-networks";
 const STAMP_HEAD: &str =

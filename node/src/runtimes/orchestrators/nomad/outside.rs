@@ -219,6 +219,10 @@ fn iptables(line: &str) -> anyhow::Result<String> {
         .args(line.split(' '))
         .output()
         .context("cannot run iptables; install it")?;
-    ensure!(output.status.success(), "`iptables {line}` failed: {}", crate::text::one_line(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "`iptables {line}` failed: {}",
+        node_state::text::one_line(&output.stderr)
+    );
     Ok(String::from_utf8_lossy(&output.stdout).replace('"', ""))
 }

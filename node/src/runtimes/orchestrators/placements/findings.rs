@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::{IdOrName, NetworkId, Region};
+use node_state::config::Config;
+use node_state::finding::{Finding, Impact};
+use node_state::host::model::{Entry, Journal, PlacementId};
 use tokio::time::Instant;
 
 use super::report::{Placement, PlacementReport, PlacementState};
 use super::tracker::LAG;
-use crate::config::Config;
-use crate::finding::{Finding, Impact};
-use crate::host::model::{Entry, Journal, PlacementId};
 
 /// Holds findings back until they have lasted longer than a report may be behind.
 #[derive(Default)]

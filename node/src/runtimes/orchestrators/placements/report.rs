@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use gossip::record::Discovery;
-
-use crate::finding::Finding;
-use crate::host::model::{Entry, PlacementId};
-use crate::text::placement_names::alias;
+use node_state::finding::Finding;
+use node_state::host::model::{Entry, PlacementId};
+use node_state::text::placement_names::alias;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlacementState {
@@ -95,9 +94,9 @@ impl PlacementReport {
 #[cfg(test)]
 mod tests {
     use gossip::record::MemberState;
+    use node_state::host::projection::fixtures::entry;
 
     use super::*;
-    use crate::host::projection::fixtures::entry;
 
     #[test]
     fn only_a_static_pod_continues_under_a_new_id() {

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use node_state::host::model::{Entry, Journal, PlacementId};
+use node_state::host::projection::Readiness;
 use tokio::time::Instant;
 
 use super::report::{PlacementReport, PlacementState};
-use crate::host::model::{Entry, Journal, PlacementId};
-use crate::host::projection::Readiness;
 
 /// How far an orchestrator's report may be behind its runtime.
 pub(super) const LAG: Duration = Duration::from_secs(8);
@@ -72,10 +72,10 @@ impl PlacementTracker {
 #[cfg(test)]
 mod tests {
     use gossip::record::MemberState;
+    use node_state::host::projection::fixtures::entry;
 
     use super::PlacementState::{Ready, Stopping, Unready};
     use super::*;
-    use crate::host::projection::fixtures::entry;
     use crate::runtimes::orchestrators::placements::Placement;
 
     fn pending(is_reported: bool) -> Entry {

@@ -185,10 +185,15 @@ fn addressed_peer(
 /// The records of a network's peers. Only peers belong in its tables: at any other address, the kernel may still have a
 /// former member.
 pub struct PeerRecords<'a> {
+    /// The records of all hosts.
     pub view: &'a View,
+    /// The claims in that view.
     pub ledger: &'a Ledger,
+    /// The network.
     pub id: NetworkId,
+    /// Its desired state so far.
     pub network: &'a Network,
+    /// Its members that have changed since.
     pub changed: &'a ChangedMembers,
 }
 

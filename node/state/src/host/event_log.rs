@@ -24,10 +24,12 @@ pub struct EventLog {
 }
 
 impl EventLog {
+    /// Continues the log of the previous run.
     pub fn new(clock: WallClock, log: Arc<VecDeque<Event>>) -> EventLog {
         EventLog { clock, log }
     }
 
+    /// Adds an event with the current time.
     pub fn add(&mut self, kind: EventKind, detail: String) {
         let number = self.log.back().map_or(0, |event| event.number) + 1;
         let at_ms = self.now_ms();
@@ -67,6 +69,7 @@ impl EventLog {
         (self.clock)() / 1_000_000
     }
 
+    /// The events, the oldest first.
     pub fn log(&self) -> Arc<VecDeque<Event>> {
         self.log.clone()
     }

@@ -1,7 +1,7 @@
 //! The state of this host, and everything that follows from it. Pure.
 //!
 //! [`HostState`] holds the journal of this host's members and the region's records. Features change it through the
-//! [agent](crate::agent), which then lets it derive this host's records and the desired state of the kernel.
+//! agent, which then lets it derive this host's records and the desired state of the kernel.
 
 pub mod allocation;
 mod conflicts;
@@ -49,10 +49,13 @@ pub struct HostState {
     pub now: Instant,
     /// This host as others see it.
     pub here: LocalHost,
+    /// What is fixed while the agent runs.
     pub settings: Settings,
     /// The latest reading of this host's underlay, clock and certificate.
     pub facts: HostFacts,
+    /// Whether this host is in its region.
     pub standing: Standing,
+    /// What other hosts say about its clock.
     pub clock: ClockStanding,
     /// What the wall clock showed at the last comparison, in seconds since 1970.
     pub clock_compared_s: i64,
@@ -62,16 +65,23 @@ pub struct HostState {
     pub gossiped: Arc<View>,
     /// The same, with this host's current records instead of the published ones, and without late claims.
     pub view: Arc<View>,
+    /// Who holds each address, ordinal and VNI.
     pub resources: Resources,
+    /// The conflicts that this host is resolving.
     pub conflicts: Conflicts,
+    /// What the kernel should contain.
     pub desired: DesiredKernel,
+    /// How far the kernel has followed that.
     pub kernel: Arc<KernelStatus>,
+    /// How far the rules of other hosts have arrived.
     pub rules: RuleSync,
     /// The ranges that this host asks new networks to avoid.
     reserved: Vec<Ipv4Net>,
     /// Until when peers that the view lacks are removed even if the view is incomplete.
     distrust_until: Option<Instant>,
+    /// What `warren events` shows.
     pub events: EventLog,
+    /// The agent's counters.
     pub metrics: Arc<Metrics>,
     own: OwnRecords,
     /// Whether an input has changed since the last update.
@@ -80,15 +90,19 @@ pub struct HostState {
 
 /// Settings that are fixed while the agent runs.
 pub struct Settings {
+    /// The intervals and timeouts of gossip.
     pub timings: gossip::Timings,
     /// How long a released address is withheld from reuse.
     pub cool_down: Duration,
+    /// Tells this boot from earlier ones, whose namespaces are gone.
     pub boot_id: String,
     /// The address at which other hosts reach this agent.
     pub advertise: SocketAddr,
     /// The tunnel endpoint that other hosts send to.
     pub vtep: SocketAddr,
+    /// Whether and where this host relays for others.
     pub relay: Relay,
+    /// Whether other hosts remove this one when it is dead.
     pub is_ephemeral: bool,
 }
 
@@ -97,10 +111,13 @@ pub struct Settings {
 pub enum Standing {
     /// Not yet, for this reason.
     Joining(String),
+    /// It exchanges records with the other hosts.
     Joined,
     /// The region has expelled it.
     Revoked {
+        /// What has happened, for people.
         what: String,
+        /// What to do about it.
         hint: &'static str,
     },
 }
@@ -117,6 +134,7 @@ pub enum ClockStanding {
 }
 
 impl HostState {
+    /// The state at the start of an agent, with what the previous run has stored.
     pub fn new(
         (here, settings, facts): (LocalHost, Settings, HostFacts),
         (journal, saved_view, events): (Journal, View, EventLog),
@@ -159,10 +177,12 @@ impl HostState {
         self.journal_mut().change(&entry.member, |e| *e = entry.clone());
     }
 
+    /// Takes a new view from gossip.
     pub fn set_gossiped(&mut self, view: Arc<View>) {
         (self.gossiped, self.is_outdated) = (view, true);
     }
 
+    /// Notes that this host has joined, is still trying to, or was expelled.
     pub fn set_standing(&mut self, standing: Standing) {
         if standing == Standing::Joined {
             self.resources.coordinators.set_published(self.now);
@@ -177,21 +197,25 @@ impl HostState {
         (self.distrust_until, self.is_outdated) = (Some(self.now + DISTRUST), true);
     }
 
+    /// Takes the result of a comparison of clocks, and its time.
     pub fn set_clock(&mut self, clock: ClockStanding, compared_s: i64) {
         self.is_outdated |= self.clock != clock;
         self.clock = clock;
         self.clock_compared_s = compared_s;
     }
 
+    /// Sets the ranges that this host asks new networks to avoid.
     pub fn set_reserved(&mut self, reserved: Vec<Ipv4Net>) {
         self.is_outdated |= self.reserved != reserved;
         self.reserved = reserved;
     }
 
+    /// Notes how far the rules of other hosts have arrived.
     pub fn set_rule_sync(&mut self, sync: RuleSync) {
         (self.rules, self.is_outdated) = (sync, true);
     }
 
+    /// Whether this host's rules count as current.
     pub fn rule_standing(&self) -> RuleStanding {
         self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, self.now)
     }
@@ -211,6 +235,7 @@ impl HostState {
         (self.facts, self.is_outdated) = (facts, true);
     }
 
+    /// Whether this host exchanges records with its region.
     pub fn is_joined(&self) -> bool {
         self.standing == Standing::Joined
     }

@@ -84,6 +84,7 @@ impl HostState {
         }
     }
 
+    /// Logs that the observation of a network's HTTP requests has changed.
     pub fn report_requests(&mut self, network: NetworkId, observe: bool) {
         let what = if observe { "observed" } else { "not observed" };
         let network = self.resources.ledger.networks.written(network);
@@ -91,6 +92,7 @@ impl HostState {
         self.events.add(EventKind::RequestsChanged, format!("{network}: HTTP requests are {what}"));
     }
 
+    /// Logs that the forwarding of a network's public names has changed.
     pub fn report_forwarding(&mut self, network: NetworkId, forward: bool) {
         let what = if forward { "forwarded" } else { "not forwarded" };
         let network = self.resources.ledger.networks.written(network);

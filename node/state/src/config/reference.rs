@@ -37,6 +37,7 @@ This file and PEM files may be UTF-8, UTF-16 or Latin-1, with any line endings, 
 also be one string with commas.
 ";
 
+/// The page of the configuration's reference.
 pub fn page() -> String {
     let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
     let schema = settings.into_generator().into_root_schema_for::<ConfigFile>().to_value();

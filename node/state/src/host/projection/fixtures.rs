@@ -88,6 +88,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
     view
 }
 
+/// The host from which the fixtures are seen.
 pub fn here() -> super::LocalHost {
     super::LocalHost {
         limit: Default::default(),

@@ -30,10 +30,13 @@ const RECENT: Duration = Duration::from_secs(10);
 pub struct Target {
     /// The revision of the desired state; 0 until the first one is computed.
     pub revision: u64,
+    /// What the kernel should contain.
     pub desired: Arc<Desired>,
     /// The kernel objects that warren owns and may change.
     pub owned: Arc<OwnedObjects>,
+    /// The names of its networks and members, for messages.
     pub names: Arc<DisplayNames>,
+    /// Whether what it lacks may be removed.
     pub prune: Prune,
     /// The stable addresses that DNS may serve once this is reached.
     pub stable: Arc<StableZones>,

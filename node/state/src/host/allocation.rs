@@ -88,9 +88,11 @@ const UNTRACK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The allocation state: the holders of resources, and their coordinators.
 pub struct Resources {
+    /// The claims in the view.
     pub ledger: Ledger,
     pub(crate) coordinators: Coordinators,
     pub(crate) grants: Grants,
+    /// The resources that several hosts claim.
     pub disputes: Disputes,
     /// Networks for which an allocation was requested since the last call to `untrack_others`.
     requested: BTreeSet<NetworkId>,
@@ -155,7 +157,7 @@ impl Resources {
 }
 
 #[cfg(test)]
-pub mod fixtures;
+pub(crate) mod fixtures;
 #[cfg(test)]
 mod scenarios;
 
