@@ -25,6 +25,9 @@ use gossip::quic::Links;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::state::Vtep;
+use node_agent::dns::{DnsService, DnsSockets};
+use node_agent::store::{Store, StoredState};
+use node_agent::{Registry, RunningLoop, core_findings};
 use node_state::config::Config;
 use node_state::host::model::{Entry, ItemFile, Journal};
 use node_state::host::projection::{self, LinkUse, LocalHost};
@@ -35,19 +38,16 @@ use tokio::time::Instant;
 
 pub use self::features::Features;
 use self::host_facts::{read_facts, watch_host};
-use crate::agent::{Registry, RunningLoop, core_findings};
 use crate::catalog;
 use crate::certificates::clocks;
 use crate::certificates::{Certificates, Issuer};
 use crate::diagnosis;
-use crate::dns::{DnsService, DnsSockets};
 use crate::forwards::Forwards;
 use crate::members::{KeyRotation, Members, Search, release_dead_entries};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
 use crate::region::{self, Joiner, Presence};
 use crate::rules::Rules;
-use crate::store::{Store, StoredState};
 use crate::traffic;
 
 /// An agent's external dependencies. The simulation replaces these and nothing else.

@@ -32,6 +32,8 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use netplumb::engine::EngineClient;
+use node_agent::store::gone;
+use node_agent::{Handle, Registry};
 use node_state::config::Config;
 
 pub(crate) use self::local::LocalCatalog;
@@ -39,8 +41,6 @@ pub use self::local::{LocalContainer, NamespaceOwner};
 pub(crate) use self::proxies::wait_for_proxies;
 pub(crate) use self::readers::reading_hosts;
 pub(crate) use self::shared::Catalog;
-use crate::agent::{Handle, Registry};
-use crate::store::gone;
 
 /// Starts answering other hosts.
 pub(crate) fn start(handle: &Handle, registry: &mut Registry, config: &Config) -> Arc<Catalog> {

@@ -26,6 +26,8 @@ use gossip::trust::certificate::{CertificateDer, Validity, all_from_pem_file, fi
 use gossip::trust::key::{SigningKey, VerifyingKey};
 use gossip::trust::{Trust, Untrusted};
 use gossip::unix_s;
+use node_agent::store::write_shared;
+use node_agent::{Handle, Registry};
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};
@@ -36,8 +38,6 @@ pub use self::issuer::{InvitationTerms, Issuer, NewInvitation};
 pub(crate) use self::names::HostNames;
 use self::readmission::WaitingHosts;
 pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};
-use crate::agent::{Handle, Registry};
-use crate::store::write_shared;
 
 /// The name of the CA's key file.
 pub const CA_KEY: &str = "ca.key";

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::id::{HostId, MemberId};
+use node_agent::{AgentState, Handle, Registry, TICK, interval, lost_at_restart};
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::finding::Finding;
@@ -29,7 +30,6 @@ use self::launch::launch;
 use self::probe::{ProbeTargets, TargetState, probe_targets};
 pub use self::report::ForwardRow;
 use self::status::{ForwardStatus, StatusFile, remove_sockets};
-use crate::agent::{AgentState, Handle, Registry, TICK, interval, lost_at_restart};
 use crate::catalog::{LocalCatalog, exposed};
 use crate::networks::records::is_removed;
 

@@ -4,7 +4,6 @@
 //! [`host`] turns both into the desired kernel state and DNS zones, and [`agent`] applies them. The features change
 //! the journal, on behalf of the API (`api`) and of container runtimes (`runtimes`).
 
-pub mod agent;
 mod api;
 mod assembly;
 mod catalog;
@@ -14,7 +13,6 @@ mod client;
 mod connections;
 pub mod daemon;
 mod diagnosis;
-pub mod dns;
 mod forwards;
 pub mod members;
 pub mod networks;
@@ -23,7 +21,7 @@ mod region;
 pub mod rules;
 mod runtimes;
 mod setup;
-pub mod store;
 pub mod traffic;
 
+pub use node_agent::{self as agent, dns, store};
 pub use node_state::{config, error, finding, host};

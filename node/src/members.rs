@@ -37,6 +37,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::kernel::Kernel;
+use node_agent::{Handle, Registry, lost_at_restart};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::model::{Entry, ItemId};
@@ -54,7 +55,6 @@ pub use replicas::has_stable_address;
 
 use self::attaching::{BuildQueue, PendingAttaches};
 use self::listeners::Starts;
-use crate::agent::{Handle, Registry, lost_at_restart};
 use crate::networks::allocate::RETRY;
 
 /// Time limit for removing all members from the kernel.

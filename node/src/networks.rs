@@ -10,13 +10,13 @@ pub mod subnets;
 
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;
+use node_agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
 
 pub use change::NetworkChange;
 
 use self::allocate::run_rounds;
-use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
 
 /// Changes the networks of this host.
 pub struct NetworkAdmin {

@@ -28,6 +28,7 @@ use gossip::id::HostId;
 use gossip::quic::{LinkPlan, Links};
 use gossip::trust::TrustStore;
 use netplumb::kernel::Kernel;
+use node_agent::{AgentState, Handle, HostRequest, Registry};
 use node_state::config::{Config, seed};
 use node_state::host::HostState;
 use node_state::metrics::Samples;
@@ -43,7 +44,6 @@ use self::port_probe::PortProbe;
 use self::ports::PortProbes;
 use self::report::{PathDetail, PathKind};
 use self::tunnels::Tunnels;
-use crate::agent::{AgentState, Handle, HostRequest, Registry};
 
 /// Shortest time between two plans.
 const PLAN_PAUSE: Duration = Duration::from_millis(50);

@@ -21,6 +21,8 @@ use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
 use gossip::{Identity, Wire};
 use netplumb::kernel::Kernel;
+use node_agent::store::Store;
+use node_agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::host::model::{ItemFile, ItemId};
@@ -35,9 +37,7 @@ pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
 pub(crate) use revocation::expel;
 
-use crate::agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use crate::certificates::HostNames;
-use crate::store::Store;
 
 /// How often to repeat the warning that no other host is responding.
 const ISOLATION_WARNING: Duration = Duration::from_secs(60);

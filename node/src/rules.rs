@@ -15,6 +15,10 @@ use gossip::trust::key::SigningKey;
 use gossip::trust::statement::Signed;
 use gossip::trust::{Trust, TrustStore};
 use netplumb::kernel::Kernel;
+use node_agent::{
+    AgentState, Confirmations, Handle, HostRequest, Registry, TICK, ask_network, confirm_change, interval,
+    lost_at_restart, old_hosts,
+};
 use node_state::error::{Error, ErrorKind};
 use node_state::host::model::{ItemFile, ItemId};
 use node_state::host::policy::{
@@ -28,10 +32,6 @@ use tokio::time::{Instant, timeout};
 
 use self::denied::DenialCollector;
 pub use self::denied::ReportDenied;
-use crate::agent::{
-    AgentState, Confirmations, Handle, HostRequest, Registry, TICK, ask_network, confirm_change, interval,
-    lost_at_restart, old_hosts,
-};
 use crate::certificates::Certificates;
 use crate::networks::allocate::{Blocked, run_rounds};
 

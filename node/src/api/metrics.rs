@@ -3,11 +3,11 @@
 use gossip::record::MemberState;
 use netplumb::engine::EngineStatus;
 use netplumb::kernel::Traffic;
+use node_agent::AgentState;
 use node_state::host::allocation::Ledger;
 use node_state::metrics::{Metrics, Samples};
 
 use super::v1::status::{self, NetworkClaims};
-use crate::agent::AgentState;
 
 /// The metrics of the agent, its members and the engine.
 pub(super) fn sample(metrics: &Metrics, state: &AgentState, ledger: &Ledger, traffic: &[Traffic]) -> Samples {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::agent::{Findings, Handle};
+use node_agent::{Findings, Handle};
+
 use crate::catalog::Catalog;
 use crate::certificates::Issuer;
 use crate::forwards::Forwards;

@@ -8,6 +8,8 @@ use gossip::Liveness;
 use gossip::record::MemberState;
 use gossip::testing::{MemoryNetwork, Tampering, TamperingWire, identity};
 use netplumb::MemoryKernel;
+use node_agent::store::MemoryStore;
+use node_agent::{AgentState, TICK};
 use node_state::host::model::Entry;
 use node_state::host::projection::StableName;
 use node_state::host::projection::fixtures::{entry, pn, view};
@@ -15,9 +17,7 @@ use tokio::time::{advance, sleep, timeout};
 
 use super::Agent;
 use super::fixtures::{address, agent, agent_on, agent_with, call, config, kernel, reports, reports_no};
-use crate::agent::{AgentState, TICK};
 use crate::members::attach::Balance;
-use crate::store::MemoryStore;
 
 type MemoryAgent = Agent<MemoryKernel, MemoryStore>;
 

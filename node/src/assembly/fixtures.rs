@@ -7,13 +7,13 @@ use std::time::Duration;
 use gossip::id::{AppId, NetworkId};
 use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
+use node_agent::dns::NoDnsSockets;
+use node_agent::store::Store;
 use node_state::config::Config;
 use tokio::time::{Instant, sleep};
 
 use super::{Agent, Environment, start};
-use crate::dns::NoDnsSockets;
 use crate::members::attach::{AttachOptions, AttachRequest, Netns};
-use crate::store::Store;
 
 /// The gossip address of the agent with this number. All agents use agent 1 as their seed.
 pub fn address(number: u8) -> SocketAddr {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use gossip::WallClock;
 use netplumb::kernel::Kernel;
+use node_agent::Handle;
 use node_state::config::{Config, Underlay};
 use node_state::error::Error;
 use node_state::finding::Finding;
 use node_state::host::HostFacts;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::Handle;
 use crate::certificates::Certificates;
 
 /// Longest time between two readings.

@@ -19,6 +19,9 @@ use gossip::trust::statement::Signed;
 use gossip::trust::{Trust, TrustStore};
 use gossip::{Identity, Wire as _, unix_s};
 use netplumb::MemoryKernel;
+use node_agent::AgentState;
+use node_agent::dns::NoDnsSockets;
+use node_agent::store::MemoryStore;
 use node_state::config::{Config, Tls};
 use node_state::error::ErrorKind;
 use node_state::host::policy::{Policy, PolicyEdit, RuleMode};
@@ -28,13 +31,10 @@ use tokio::time::{sleep, timeout};
 
 use super::fixtures::{reports, reports_no};
 use super::{Agent, Environment, start};
-use crate::agent::AgentState;
 use crate::certificates::CertificateRequest;
 use crate::certificates::InvitationTerms;
 use crate::certificates::{self, Certificates};
-use crate::dns::NoDnsSockets;
 use crate::region::answer_joining_hosts;
-use crate::store::MemoryStore;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

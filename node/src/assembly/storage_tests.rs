@@ -6,10 +6,10 @@ use std::time::Duration;
 use gossip::id::HostId;
 use gossip::testing::MemoryNetwork;
 use gossip::{Liveness, View};
+use node_agent::store::MemoryStore;
 
 use super::Agent;
 use super::fixtures::{agent, kernel};
-use crate::store::MemoryStore;
 
 /// The region has only two hosts, so the restarted agent can learn of the removal only from its own store.
 #[tokio::test(start_paused = true)]

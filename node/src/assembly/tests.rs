@@ -8,6 +8,8 @@ use gossip::id::{IdOrName, NetworkId};
 use gossip::record::MemberState;
 use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
+use node_agent::AgentState;
+use node_agent::store::{MemoryStore, Store as _};
 use node_state::config::Config;
 use node_state::error::ErrorKind;
 use node_state::host::EventKind;
@@ -17,9 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Agent;
 use super::fixtures::{address, agent, agent_with, call, config, kernel};
-use crate::agent::AgentState;
 use crate::members::attach::{AttachRequest, EndpointBinding, MemberSpec};
-use crate::store::{MemoryStore, Store as _};
 
 /// Waits until the agent's state meets a condition.
 async fn shows<S>(agent: &Agent<MemoryKernel, S>, what: impl Fn(&AgentState) -> bool) -> AgentState {

@@ -15,6 +15,7 @@ use axum::extract::State;
 use axum::http::request::Parts;
 use axum::response::Response;
 use netplumb::engine::EngineClient;
+use node_agent::store::gone;
 use node_state::finding::Finding;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::spawn_blocking;
@@ -23,7 +24,6 @@ use self::routes::CatalogSession;
 use super::readers::members_of;
 use super::shared::Catalog;
 use crate::connections::{HttpCaller, Limit, serve_callers};
-use crate::store::gone;
 
 /// How many connections one container may have. All callers outside of private networks count as one.
 const CONNECTIONS_MAX: usize = 64;

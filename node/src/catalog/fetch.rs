@@ -9,6 +9,8 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
 use gossip::view::Host;
 use gossip::{Ability, Limit, View};
+use node_agent::AgentState;
+use node_agent::store::{gone, write_whole};
 use node_state::host::HostState;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -19,8 +21,6 @@ use super::local::{ASK_TIMEOUT, ContainersChanged, DescribeMembers, Descriptions
 use super::readers::members_of;
 use super::shared::Catalog;
 use super::sources::{LabelSource, SourceFault};
-use crate::agent::AgentState;
-use crate::store::{gone, write_whole};
 
 /// A file in the run directory. Labels may hold password hashes, so they never reach a disk.
 pub(super) const SAVED_FILE: &str = "catalog.json";

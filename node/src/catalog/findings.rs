@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::HostId;
+use node_agent::AgentState;
 use node_state::config::CatalogSettings;
 use node_state::finding::{Finding, Impact};
 use node_state::host::projection::Readiness;
@@ -14,7 +15,6 @@ use super::shared::Catalog;
 use super::sources::SourceFault;
 use super::traefik::config::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::traefik::conflicts;
-use crate::agent::AgentState;
 
 /// Why something is not listed, for people.
 pub(super) struct ListingAdvice {

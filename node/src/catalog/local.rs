@@ -9,6 +9,7 @@ use gossip::Limit;
 use gossip::id::{HostId, MemberId};
 use gossip::record::MemberState;
 use netplumb::netns::inode_of_process;
+use node_agent::{Handle, HostRequest};
 use node_state::config::CatalogSettings;
 use node_state::host::model::Journal;
 use parking_lot::Mutex;
@@ -17,7 +18,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::description::{ContainerDescription, MemberDescription};
-use crate::agent::{Handle, HostRequest};
 
 /// The size at which an answer ends, in bytes. It has to pass a slow line within the timeout.
 const ANSWER_BYTES: usize = 128 * 1024;

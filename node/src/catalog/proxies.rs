@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
+use node_agent::{Confirmations, Handle, HostRequest};
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::Entry;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::listing::Listing;
 use super::readers::{CatalogReader, members_of, reading_hosts};
 use super::shared::Catalog;
-use crate::agent::{Confirmations, Handle, HostRequest};
 
 /// How long a proxy may take to read a new list.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);

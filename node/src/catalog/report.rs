@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, MemberId};
 use gossip::record::{MemberRecord, MemberState};
+use node_agent::AgentState;
 use node_state::host::allocation::MemberKey;
 use node_state::text::{schema, some_names};
 use schemars::JsonSchema;
@@ -16,7 +17,6 @@ use super::listing::{ListedContainer, Listing, Omission};
 use super::local::LocalContainer;
 use super::readers::reading_hosts;
 use super::shared::Catalog;
-use crate::agent::AgentState;
 
 const SETUP: &str = "a network in common with it, the mount /run/warren/catalog:/catalog, and the endpoint unix:///catalog/docker.sock";
 

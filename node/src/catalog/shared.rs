@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gossip::id::HostId;
+use node_agent::{FindingSlot, Handle};
 use node_state::config::{CatalogSettings, Config};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -12,7 +13,6 @@ use tokio::sync::{Notify, watch};
 use super::listing::Listing;
 use super::local::LocalCatalog;
 use super::readers::Readers;
-use crate::agent::{FindingSlot, Handle};
 
 /// The catalog of one host.
 pub struct Catalog {

@@ -10,10 +10,10 @@ use gossip::trust::Trust;
 use gossip::trust::authority::Authority;
 use gossip::trust::certificate::{Validity, all_from_pem_file, from_pem_file, to_pem};
 use gossip::trust::key::SigningKey;
+use node_agent::store::{self, write_whole};
 use node_state::error::Error;
 
 use crate::certificates;
-use crate::store::{self, write_whole};
 
 /// How long the CA certificate of a region is valid: ten years.
 pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);

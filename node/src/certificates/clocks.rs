@@ -9,6 +9,7 @@ use gossip::id::HostId;
 use gossip::sightings::ClockReading;
 use gossip::trust::certificate::CLOCK_SLACK_S;
 use gossip::{Counters, Limit, Liveness, View};
+use node_agent::{Handle, HostRequest, Registry, interval};
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};
 use node_state::host::{ClockStanding, HostState};
@@ -16,8 +17,6 @@ use node_state::text::{duration, some_names};
 use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-
-use crate::agent::{Handle, HostRequest, Registry, interval};
 
 /// How often clocks are compared while they differ, and while they agree.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(2);

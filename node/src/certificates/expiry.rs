@@ -6,11 +6,11 @@ use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::trust::certificate::HostCertificate;
 use gossip::view::Host;
+use node_agent::AgentState;
 use node_state::finding::{Finding, Impact};
 use node_state::text::{duration, some_names};
 
 use super::Certificates;
-use crate::agent::AgentState;
 
 /// How long before the expiry of an absent host's certificate an issuer warns, in seconds.
 const WARNING_S: i64 = 30 * 86_400;

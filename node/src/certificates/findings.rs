@@ -8,6 +8,7 @@ use gossip::liveness::Liveness;
 use gossip::trust::Trust;
 use gossip::view::FIRST_RELEASE;
 use netplumb::netlink::has_carrier;
+use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
 use node_state::host::ClockStanding;
@@ -15,7 +16,6 @@ use node_state::text::{count, duration};
 
 use super::holders::{awaiting_renewal, host_certificates};
 use super::{Certificates, expiry};
-use crate::agent::AgentState;
 
 /// `name_refused` is the reason for which another host has just refused this host's name.
 pub(super) fn all(

@@ -7,9 +7,9 @@ use gossip::id::HostId;
 use gossip::trust::Trust;
 use gossip::trust::certificate::HostCertificate;
 use gossip::trust::key::VerifyingKey;
+use node_agent::AgentState;
 
 use super::statements::{HostCertificates, hosts_losing_trust};
-use crate::agent::AgentState;
 
 pub fn host_certificates(identity: &Identity, state: &AgentState) -> HostCertificates {
     let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));

@@ -6,13 +6,12 @@ use futures::future::join_all;
 use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
 use gossip::{Ability, Limit, unix_s};
+use node_agent::{AgentState, Handle, HostRequest, Registry, lost_at_restart};
 use node_state::error::Error;
 use node_state::host::model::{ItemFile, ItemId};
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::agent::{AgentState, Handle, HostRequest, Registry, lost_at_restart};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Includes a write to a slow disk.

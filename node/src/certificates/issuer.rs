@@ -11,6 +11,7 @@ use gossip::stand_in::is_stand_in;
 use gossip::trust::Untrusted;
 use gossip::trust::certificate::{CertificateDer, HostCertificate};
 use gossip::{Identity, unix_s};
+use node_agent::{Handle, Registry, TICK, interval};
 use node_state::error::Error;
 use node_state::host::model::{ItemFile, ItemId, OpenInvitation};
 use node_state::host::{EventKind, HostState};
@@ -20,7 +21,6 @@ use super::clocks::accepted_time_s;
 use super::names::HostNames;
 use super::readmission::{WaitingHosts, readmit};
 use super::renewal::{CertificateRequest, renew_certificate};
-use crate::agent::{Handle, Registry, TICK, interval};
 use crate::paths::plan::{from_outside, relays, tcp_port};
 
 /// Maximum number of seed addresses sent to a new host.

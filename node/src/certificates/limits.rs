@@ -4,13 +4,13 @@ use gossip::Ability;
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
 use gossip::view::RecordSource;
 use gossip::{Limit, View, unix_s};
+use node_agent::{AgentState, Handle};
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};
 use node_state::host::HostState;
 
 use super::names::HostNames;
 use super::{Certificates, statements};
-use crate::agent::{AgentState, Handle};
 
 /// How long a replaced key stays valid at most, in seconds. Revoking it before its host is back with the new key would end the
 /// connections of that host's containers.

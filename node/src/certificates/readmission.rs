@@ -13,6 +13,7 @@ use gossip::invitation::JoinRefused;
 use gossip::trust::certificate::HostCertificate;
 use gossip::trust::key::VerifyingKey;
 use gossip::{Counters, Identity, unix_s};
+use node_agent::{Handle, TICK, interval};
 use node_state::error::Error;
 use node_state::host::{EventKind, HostState};
 use parking_lot::{Mutex, MutexGuard};
@@ -20,7 +21,6 @@ use tokio::time::Instant;
 
 use super::names::HostNames;
 use super::renewal::{CertificateRequest, ISSUE_TIMEOUT};
-use crate::agent::{Handle, TICK, interval};
 
 /// How long a host counts as waiting after its last attempt to connect.
 const WAITING_TIME: Duration = Duration::from_secs(60);

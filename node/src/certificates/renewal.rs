@@ -6,13 +6,13 @@ use gossip::invitation::{IssuedCertificate, JoinRefused};
 use gossip::trust::certificate::CertificateDer;
 use gossip::trust::statement::{self, Signed};
 use gossip::{Identity, Limit, unix_s};
+use node_agent::{Handle, HostRequest, TICK};
 use node_state::host::ClockStanding;
 use rand::seq::SliceRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::Certificates;
-use crate::agent::{Handle, HostRequest, TICK};
 
 /// How long another host may take to issue a certificate.
 pub(crate) const ISSUE_TIMEOUT: Duration = Duration::from_secs(5);

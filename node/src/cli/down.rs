@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
+use node_agent::store::gone;
 use node_state::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
 use node_state::error::Error;
 use node_state::text::count;
@@ -23,7 +24,6 @@ use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
 use crate::setup::{firewall, orchestrators, program, systemd};
-use crate::store::gone;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use netplumb::NetlinkKernel;
 use netplumb::engine::EngineClient;
+use node_agent::Findings;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::finding::{Finding, Impact};
 use node_state::host::allocation::Ledger;
@@ -13,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::ports::vxlan_rival;
-use crate::agent::Findings;
 
 /// How long a test of the VXLAN port is reused. It may create a device, and anyone can start it by reading the metrics.
 const PORT_TEST_REUSE: Duration = Duration::from_secs(5);

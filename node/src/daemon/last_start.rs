@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use node_agent::store::write_whole;
 use node_state::config::{Config, FindAddress};
 use node_state::error::Error;
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,6 @@ use tokio::time::Instant;
 
 use super::service;
 use crate::region::address;
-use crate::store::write_whole;
 
 const FILE: &str = "last-start.json";
 /// How long the first start of a boot waits for the last address. The container runtimes wait for the agent meanwhile.

@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use gossip::quic::QuicError;
+use node_agent::{FindingSlot, TICK};
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
-
-use crate::agent::{FindingSlot, TICK};
 
 const BACKLOG: i32 = 1024;
 

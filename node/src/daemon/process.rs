@@ -15,6 +15,9 @@ use gossip::stand_in::is_stand_in;
 use netplumb::engine::EngineClient;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
+use node_agent::dns::FdStore;
+use node_agent::store::{DirStore, Store as _};
+use node_agent::{Handle, interval};
 use node_state::config::{Config, Gossip};
 use node_state::error::Error;
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,11 +32,9 @@ use super::last_start::{LastStart, boot_id};
 use super::listeners;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
-use crate::agent::{Handle, interval};
 use crate::api::{Api, ApiState};
 use crate::catalog;
 use crate::certificates::{self, Certificates};
-use crate::dns::FdStore;
 use crate::paths::carry_packets;
 use crate::region::address::{self, AddressChange};
 use crate::region::{answer_joining_hosts, displacement};
@@ -41,7 +42,6 @@ use crate::runtimes::docker::{Plugin, slow_starts};
 use crate::runtimes::internal::RouteCheck;
 use crate::runtimes::orchestrators::{kubernetes, nomad};
 use crate::runtimes::{cdi, cni, disconnections, networks, watch};
-use crate::store::{DirStore, Store as _};
 
 /// A thread that waits for a slow disk must not stop the answers to the watchdog.
 const WORKER_THREADS_MIN: usize = 2;
@@ -90,7 +90,7 @@ pub fn start(
 pub fn check_underlay(config: &Config) -> Result<u32, Error> {
     let address = config.underlay.address;
     let mtu = config.underlay.mtu_at(address)?;
-    let known = crate::store::known_hosts(&config.state_dir);
+    let known = node_agent::store::known_hosts(&config.state_dir);
     let known = known.map_err(|e| Error::failed(format!("state_dir {}: {e}", config.state_dir.display())))?;
     let known = known.iter().filter(|known| !config.is_remote() && !is_stand_in(known.address));
     let known: Vec<_> = known.filter_map(|known| Some((&known.host, known.vtep()?))).collect();
@@ -111,7 +111,7 @@ async fn serve(
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("cannot create run_dir {}", config.run_dir.display()))?;
     // Lock the directory: a second agent would remove the namespaces that this agent keeps there.
-    let _held = crate::store::lock_directory(&config.run_dir, "run_dir")
+    let _held = node_agent::store::lock_directory(&config.run_dir, "run_dir")
         .with_context(|| format!("cannot use run_dir {}", config.run_dir.display()))?;
     raise_fd_limit().context("cannot raise the open file limit")?;
     service::starting("waiting for the engine");

@@ -9,6 +9,8 @@ use gossip::record::MemberState;
 use netplumb::kernel::{EchoSource, Kernel};
 use netplumb::plan::diff;
 use netplumb::state::PublicKey;
+use node_agent::dns::DnsService;
+use node_agent::{Findings, Handle, HostRequest, Registry};
 use node_state::finding::Finding;
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::Entry;
@@ -16,8 +18,6 @@ use node_state::host::{HostState, projection};
 use serde::{Deserialize, Serialize};
 
 use super::explain::{LocalMember, PathInputs, PathQuery, PathState, ProbeResults, RemoteMember};
-use crate::agent::{Findings, Handle, HostRequest, Registry};
-use crate::dns::DnsService;
 use crate::paths::echoes::{Echoes, ProbeRequest};
 
 /// List the operations that would repair your kernel.

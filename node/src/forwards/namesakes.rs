@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use gossip::record::MemberRecord;
+use node_agent::AgentState;
 use node_state::finding::Finding;
 use node_state::host::model::Forward;
 use node_state::text::some_names;
 
 use super::report::ForwardRow;
-use crate::agent::AgentState;
 use crate::members::replicas;
 
 pub(super) fn split_service(state: &AgentState, row: &ForwardRow) -> Option<Finding> {

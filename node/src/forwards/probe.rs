@@ -8,6 +8,7 @@ use futures::future::{join_all, select_ok};
 use gossip::Limit;
 use gossip::id::{MemberId, NetworkId};
 use netplumb::tables::IpProtocol;
+use node_agent::HostRequest;
 use node_state::host::model::{ForwardedPort, PortAddress};
 use node_state::host::policy::RulePorts;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,6 @@ use tokio::time::timeout;
 
 use super::guards::{check_outside_address, check_outside_socket};
 use super::report::ForwardRow;
-use crate::agent::HostRequest;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

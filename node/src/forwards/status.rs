@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gossip::id::MemberId;
+use node_agent::store::gone;
 use node_state::host::model::{Forward, PortAddress};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-
-use crate::store::gone;
 
 /// How long a process may take to notice that its file is gone.
 const END_TIMEOUT: Duration = Duration::from_secs(5);

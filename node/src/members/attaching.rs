@@ -8,6 +8,8 @@ use std::time::Duration;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::{Container, Kernel, NetnsSource};
+use node_agent::dns::DnsService;
+use node_agent::{Handle, Registry, kernel_timeout, stopping};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::model::{Entry, ItemId};
@@ -19,8 +21,6 @@ use super::add::{self, AddOutcome};
 use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
 use super::listeners::Starts;
-use crate::agent::{Handle, Registry, kernel_timeout, stopping};
-use crate::dns::DnsService;
 use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_rounds_until};
 
 /// Time limit for building a member in the kernel. It is long, because a booting machine can be very slow, and Docker and

@@ -9,13 +9,13 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, PublicKey};
 use gossip::view::Host;
+use node_agent::{AgentState, Handle, HostRequest, Responder, hosts_of, wait_for_change};
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::Entry;
 use node_state::metrics::Metrics;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::agent::{AgentState, Handle, HostRequest, Responder, hosts_of, wait_for_change};
 use crate::networks::allocate::AllocationDelay;
 
 /// Default time that an attach waits for other hosts to confirm the new member.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use gossip::id::MemberId;
 use netplumb::kernel::Kernel;
+use node_agent::{TICK, interval};
 use node_state::host::model::{Entry, Journal, RuntimeEndpoint};
 use tokio::time::Instant;
 
 use super::Members;
 use super::reservations::UNUSED_TIMEOUT;
-use crate::agent::{TICK, interval};
 
 /// The action to take for a member after its container has been checked.
 #[derive(Debug, PartialEq)]

@@ -9,13 +9,12 @@ use std::time::Duration;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
+use node_agent::{AgentState, Handle, Registry, TICK, interval};
 use node_state::finding::Finding;
 use node_state::host::model::Entry;
 use node_state::host::projection;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-
-use crate::agent::{AgentState, Handle, Registry, TICK, interval};
 
 /// Listing a container's sockets scans those of the whole host. A pause after each round keeps that cheap on a full host.
 const PAUSE_FACTOR: u32 = 50;

@@ -9,6 +9,9 @@ use futures::future::{join_all, try_join_all};
 use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
 use netplumb::kernel::Kernel;
+use node_agent::{
+    AgentState, Confirmations, Handle, HostRequest, ask_network, confirm_change, lost_at_restart,
+};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::model::{Entry, ItemId};
@@ -19,9 +22,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::listeners;
 use super::replicas::{Prospect, has_stable_address, successors};
-use crate::agent::{
-    AgentState, Confirmations, Handle, HostRequest, ask_network, confirm_change, lost_at_restart,
-};
 use crate::catalog::wait_for_proxies;
 
 /// The default of [`DrainOptions::timeout`].

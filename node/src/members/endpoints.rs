@@ -10,6 +10,7 @@ use gossip::id::{IdOrName, MemberId, NetworkId};
 use gossip::record::MemberState;
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel, NetnsSource};
+use node_agent::dns::DnsService;
 use node_state::error::{Error, ErrorKind};
 use node_state::host::HostState;
 use node_state::host::model::{Entry, ItemId, RuntimeEndpoint};
@@ -19,7 +20,6 @@ use super::Members;
 use super::attach::{EndpointBinding, MemberSpec, Reservation};
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation};
 use super::reservations;
-use crate::dns::DnsService;
 use crate::networks::allocate::{ATTACH_TIMEOUT, run_rounds};
 
 /// The host's own namespace.

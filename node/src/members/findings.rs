@@ -8,6 +8,7 @@ use gossip::id::{DomainName, HostId, NetworkId};
 use gossip::liveness::Liveness;
 use netplumb::netlink::default_address;
 use netplumb::netns;
+use node_agent::{AgentState, hosts_of, old_hosts};
 use node_state::finding::{Finding, Impact};
 use node_state::host::KernelStatus;
 use node_state::host::allocation::Ledger;
@@ -16,7 +17,6 @@ use node_state::text::{count, some_names};
 
 use super::attach::NEEDS_BRIDGE;
 use super::{replicas, volumes};
-use crate::agent::{AgentState, hosts_of, old_hosts};
 
 /// How long a member may take to become ready before that is a problem.
 const JOINING_MAX: Duration = Duration::from_secs(20);

@@ -13,6 +13,7 @@ use gossip::id::{HostId, MemberId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, PublicKey};
 use netplumb::state::PrivateKey;
+use node_agent::{Handle, Registry, interval};
 use node_state::error::Error;
 use node_state::host::model::{Entry, ItemId};
 use node_state::host::projection::DisplayNames;
@@ -21,7 +22,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use super::confirm::{confirm, hosts_in};
-use crate::agent::{Handle, Registry, interval};
 
 /// How long to wait for other hosts and for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);

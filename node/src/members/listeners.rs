@@ -10,6 +10,8 @@ use gossip::id::{HostId, MemberId};
 use gossip::{Limit, View};
 use netplumb::kernel::Kernel;
 use netplumb::sockets::Listener;
+use node_agent::dns::ReachableNames;
+use node_agent::{FindingSlot, Handle, HostRequest, Registry, Responder};
 use node_state::finding::Finding;
 use node_state::host::HostState;
 use node_state::host::model::Entry;
@@ -18,9 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::{FindingSlot, Handle, HostRequest, Registry, Responder};
 use crate::catalog::reading_hosts;
-use crate::dns::ReachableNames;
 
 /// The shortest and the longest pause between two looks at a new container. In between, it is a tenth of its age.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];

@@ -7,13 +7,13 @@ use std::net::Ipv4Addr;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::id::MemberId;
+use node_agent::{Handle, TICK, interval};
 use node_state::error::Error;
 use node_state::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
 use node_state::host::allocation::{Attempt, Requirements};
 use node_state::host::model::Entry;
 use node_state::host::{EventKind, HostState, projection};
 
-use crate::agent::{Handle, TICK, interval};
 use crate::networks::allocate::{AllocationDelay, Blocked, Round, allocate, run_rounds, run_rounds_until};
 
 /// Maximum number of members that get new resources within one tick.

@@ -12,6 +12,7 @@ use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
 use gossip::{KnownHost, View};
 use netplumb::kernel::{FoundInterface, Kernel};
 use netplumb::state::PublicKey;
+use node_agent::{Handle, HostRequest, Registry, TICK, interval};
 use node_state::error::Error;
 use node_state::host::allocation::{DEFAULT_SUBNET, vni_candidate};
 use node_state::host::model::Entry;
@@ -19,8 +20,6 @@ use node_state::host::{EventKind, HostState, projection};
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
-
-use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 
 /// How many hosts are asked at once, after one has not answered.
 const ASKED_MAX: usize = 64;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use gossip::id::MemberId;
 use gossip::record::{MemberState, PublicKey};
+use node_agent::dns::ReachableNames;
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::allocation::allocator::{AddressRequirement, OrdinalRequirement};
@@ -14,7 +15,6 @@ use node_state::host::model::{Entry, RuntimeEndpoint};
 use super::add::{address_requirement, check_accepts_members};
 use super::attach::{EndpointBinding, MemberSpec, Reservation, web};
 use super::listeners::reports_start_and_stop;
-use crate::dns::ReachableNames;
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_name};
 

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::id::{HostId, MemberId};
+use node_agent::{Handle, Registry, TICK, interval};
 use node_state::finding::Finding;
 use node_state::host::model::Entry;
 use node_state::host::projection::Readiness;
 use node_state::text::shell_word;
 use tokio::time::Instant;
-
-use crate::agent::{Handle, Registry, TICK, interval};
 
 /// Twice the longest stop timeout that common orchestrators have by default.
 const STOP_MAX: Duration = Duration::from_secs(60);

@@ -6,12 +6,12 @@ use futures::future::try_join_all;
 use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use gossip::testing::MemoryNetwork;
+use node_agent::TICK;
+use node_agent::store::{MemoryStore, Store as _};
 use node_state::host::HostState;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::TICK;
 use crate::assembly::fixtures::{agent, agent_with, call, config, kernel};
-use crate::store::{MemoryStore, Store as _};
 
 #[tokio::test(start_paused = true)]
 async fn waiting_members_are_built_in_groups_and_not_during_a_pause() {
@@ -118,7 +118,7 @@ async fn an_attach_is_undone_if_its_agent_or_its_caller_ends_during_the_last_wri
         timeout(60 * TICK, ready).await.unwrap().unwrap();
         if agent_stops {
             agent.stop().await;
-            assert_eq!(attach.await.unwrap().unwrap_err().message, crate::agent::stopping().message);
+            assert_eq!(attach.await.unwrap().unwrap_err().message, node_agent::stopping().message);
         } else {
             attach.abort();
             sleep(TICK).await;

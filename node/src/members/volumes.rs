@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use node_agent::AgentState;
 use node_state::finding::Finding;
 use node_state::text::some_names;
 
 use super::replicas;
-use crate::agent::AgentState;
 
 /// This host's services that also write to a named volume on another host.
 pub(super) fn split_services(state: &AgentState) -> Vec<Finding> {

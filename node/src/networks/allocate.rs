@@ -8,14 +8,13 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::MemberState;
+use node_agent::Handle;
 use node_state::error::Error;
 use node_state::host::allocation::allocator::{Allocation, AllocationError, ResourceHolder};
 use node_state::host::allocation::{AllocationRequest, AllocationResponse, Attempt, Next, Requirements};
 use node_state::host::model::Entry;
 use node_state::host::{HostState, limit};
 use tokio::time::{Instant, sleep_until};
-
-use crate::agent::Handle;
 
 /// Time limit for an allocation that a caller waits for.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,11 +1,11 @@
 //! What is wrong with the networks' addresses: rejected claims, conflicts and overlapping subnets. Pure.
 
+use node_agent::AgentState;
 use node_state::finding::{Finding, Impact};
 use node_state::host::allocation::Ledger;
 use node_state::text::count;
 
 use super::subnets::hidden_routes;
-use crate::agent::AgentState;
 
 pub(super) fn all(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
     let mut findings = overlapping_networks(state);

@@ -10,12 +10,11 @@ use gossip::record::{MemberState, NetworkRecord};
 use gossip::trust::key::VerifyingKey;
 use gossip::view::{Host, HostRecords};
 use gossip::{Liveness, View};
+use node_agent::{Handle, TICK, interval};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::allocation::networks::Networks;
 use tokio::time::Instant;
-
-use crate::agent::{Handle, TICK, interval};
 
 /// Maximum number of networks that one host keeps. The limit exists because every host in the region stores a record of
 /// each network.
@@ -194,13 +193,13 @@ fn apply_removals(local: &mut HostState) {
 #[cfg(test)]
 mod tests {
     use gossip::testing::MemoryNetwork;
+    use node_agent::store::MemoryStore;
     use node_state::host::projection::fixtures::{entry, pn};
     use tokio::time::sleep;
 
     use super::*;
     use crate::assembly::fixtures::{agent, kernel};
     use crate::networks::NetworkChange;
-    use crate::store::MemoryStore;
 
     #[test]
     fn an_heir_does_not_wait_for_the_replacement_of_the_keeper() {

@@ -7,6 +7,7 @@ use gossip::Liveness;
 use gossip::id::HostId;
 use gossip::quic::Links;
 use gossip::view::Host;
+use node_agent::AgentState;
 use node_state::finding::{Finding, Impact};
 use node_state::host::projection;
 use node_state::text::{allow_udp, duration, some_names};
@@ -16,7 +17,6 @@ use super::Paths;
 use super::fault::{PathEvidence, PathFault};
 use super::plan::{relays, share_network, tcp_port};
 use super::report::PathKind;
-use crate::agent::AgentState;
 
 /// The engine repeats a handshake every second, and takes an answer to the last two.
 const RTT_MAX: Duration = Duration::from_secs(2);

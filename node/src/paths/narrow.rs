@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::quic::{Links, NarrowLine, narrow_line};
+use node_agent::{Handle, Registry};
 use node_state::finding::{Finding, Impact};
 use tokio::time::sleep;
 
 use super::plan::relays;
-use crate::agent::{Handle, Registry};
 
 const LOOK_PAUSE: Duration = Duration::from_secs(10);
 /// After how many lost packets the line of an open link is tested again.

@@ -9,12 +9,12 @@ use gossip::id::HostId;
 use netplumb::netlink::interface_with;
 use netplumb::netlink::offload_probe::ProbeTunnel;
 use netplumb::state::Vtep;
+use node_agent::{Handle, HostRequest};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::port_probe::InterfaceName;
-use crate::agent::{Handle, HostRequest};
 
 /// Several rounds of several copies, so that loss is not mistaken for a broken card.
 const ROUNDS: usize = 3;

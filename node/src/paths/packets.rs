@@ -10,13 +10,12 @@ use gossip::stand_in::LinkId;
 use netplumb::NetlinkKernel;
 use netplumb::state::Network;
 use netplumb::tap::{BUFFER_BYTES, TapDevice};
+use node_agent::{Handle, TICK};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
-
-use crate::agent::{Handle, TICK};
 
 type SharedTap = Arc<AsyncFd<TapDevice>>;
 

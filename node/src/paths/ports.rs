@@ -10,13 +10,13 @@ use gossip::View;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use netplumb::netlink::port_probe::{ProbeListener, send};
+use node_agent::{AgentState, Handle, HostRequest, Registry};
 use node_state::host::{EventKind, HostState};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::offload;
 use super::port_probe::{Passage, PortProbe, ProbeOrder, SIZES_MAX, SMALL, sizes_between};
-use crate::agent::{AgentState, Handle, HostRequest, Registry};
 
 /// How often each probe is sent, so that loss is not mistaken for a firewall.
 const COPIES: usize = 4;

@@ -7,12 +7,12 @@ use gossip::Liveness;
 use gossip::id::HostId;
 use gossip::quic::Links;
 use gossip::view::Host;
+use node_agent::{AgentState, TICK};
 use node_state::host::projection;
 use rand::seq::IteratorRandom as _;
 use tokio::time::{Instant, sleep};
 
 use super::Paths;
-use crate::agent::{AgentState, TICK};
 
 /// How many hosts are probed at once.
 const PROBED_MAX: usize = 8;

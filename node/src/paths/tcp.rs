@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use gossip::Identity;
 use gossip::quic::{Links, bind_tcp, serve_tcp};
+use node_agent::{Registry, TICK};
 use node_state::finding::{Finding, Impact};
 use tokio::time::sleep;
-
-use crate::agent::{Registry, TICK};
 
 /// Why the port cannot be opened, and what to do.
 pub fn failure(address: SocketAddr, error: &io::Error) -> Finding {

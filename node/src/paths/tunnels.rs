@@ -8,6 +8,7 @@ use std::time::Duration;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use netplumb::kernel::{EchoSource, Kernel};
+use node_agent::{Handle, interval};
 use node_state::error::Error;
 use node_state::host::EventKind;
 use rand::seq::IteratorRandom as _;
@@ -15,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::echoes::{Echoes, FIRST_TIMEOUT, ProbeRequest, SMALL, probe_targets};
-use crate::agent::{Handle, interval};
 
 /// How many hosts are probed at once, in addition to those that did not respond last time.
 const PROBED_MAX: usize = 8;

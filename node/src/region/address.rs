@@ -12,13 +12,12 @@ use std::time::Duration;
 use gossip::liveness::Liveness;
 use gossip::stand_in::{is_private, is_stand_in};
 use netplumb::netlink::{default_address, host_addresses, is_reachable, source_address};
+use node_agent::AgentState;
+use node_agent::store::{known_hosts, reached_address};
 use node_state::config::Config;
 use node_state::error::Error;
 use tokio::sync::watch;
 use tokio::time::sleep;
-
-use crate::agent::AgentState;
-use crate::store::{known_hosts, reached_address};
 
 /// How often the agent looks for a new address after the host has lost its underlay address.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -6,12 +6,11 @@ use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
 use gossip::view::Host;
 use gossip::{Ability, Identity, Liveness};
+use node_agent::{AgentState, CONFIRMATION_TIMEOUT, Confirmations, Handle, HostRequest, ask_hosts};
 use node_state::error::Error;
 use node_state::host::HostState;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
-
-use crate::agent::{AgentState, CONFIRMATION_TIMEOUT, Confirmations, Handle, HostRequest, ask_hosts};
 
 /// Respond as soon as the revocation of this key is on your disk, and its host's members have left your kernel.
 #[derive(Serialize, Deserialize)]

@@ -10,14 +10,14 @@ use futures::future::join_all;
 use gossip::quic::{LINKS_MAX, Quic, Reflection, reflect};
 use gossip::stand_in::{LinkId, is_stand_in};
 use gossip::{Identity, View, Wire as _};
+use node_agent::Handle;
+use node_agent::store::{displaced_seeds, save_displaced_seeds};
 use node_state::config::Config;
 use rand::seq::SliceRandom as _;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::Handle;
 use crate::paths::plan::{from_outside, tcp_port};
-use crate::store::{displaced_seeds, save_displaced_seeds};
 
 /// The first pause between two checks. It doubles, up to the limit for a host that is cut off, or for a displaced one.
 const PAUSE_MIN: Duration = Duration::from_secs(2);

@@ -8,9 +8,9 @@ use gossip::invitation::{IssuedCertificate, JoinRefused, JoinRequest, WantedCert
 use gossip::quic::{LINKS_MAX, Links};
 use gossip::stand_in::{LinkId, is_stand_in};
 use gossip::trust::statement::Signed;
+use node_agent::Handle;
 use node_state::config::Config;
 
-use crate::agent::Handle;
 use crate::certificates::{CertificateRequest, ISSUE_TIMEOUT};
 use crate::paths::plan::relays;
 

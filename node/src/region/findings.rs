@@ -7,6 +7,7 @@ use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use gossip::{Counters, View};
+use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
 use node_state::host::projection::LocalHost;
@@ -14,7 +15,6 @@ use node_state::text::{allow_udp, count, duration};
 use tokio::time::Instant;
 
 use super::revocation::RETURN;
-use crate::agent::AgentState;
 use crate::paths::plan::tcp_port;
 
 /// If more hosts are silent, the fault is almost certainly here.

@@ -8,15 +8,15 @@ use gossip::record::{MemberState, Record};
 use gossip::view::{Host, RecordSource};
 use gossip::{Gossip, JoinAttempt, JoinError, NodeRequest, View, Wire};
 use netplumb::kernel::Kernel;
+use node_agent::Handle;
+use node_agent::store::{Store, is_disk_full};
 use node_state::error::Error;
 use node_state::host::model::Entry;
 use node_state::host::{EventKind, HostState, Standing, projection};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::agent::Handle;
 use crate::members::Recovery;
-use crate::store::{Store, is_disk_full};
 
 /// Time until the next attempt after a failed join.
 const JOIN_RETRY: Duration = Duration::from_secs(5);

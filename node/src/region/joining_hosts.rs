@@ -9,16 +9,16 @@ use std::time::Duration;
 use gossip::invitation::IssuedCertificate;
 use gossip::quic::Quic;
 use gossip::quic::join::{JoinListener, JoinQuestion};
+use node_agent::AgentState;
+use node_agent::store::save_reached_address;
+use node_agent::{Handle, Responder, interval};
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::address;
 use super::door::Door;
-use crate::agent::AgentState;
-use crate::agent::{Handle, Responder, interval};
 use crate::certificates::Certificates;
-use crate::store::save_reached_address;
 
 /// How often the alternative addresses are opened and closed.
 const LISTEN_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use gossip::id::HostId;
 use gossip::view::RegionMemory;
 use gossip::{Identity, Liveness, View};
+use node_agent::{Handle, TICK, interval};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::model::AbsentHost;
 use tokio::time::Instant;
 
-use crate::agent::{Handle, TICK, interval};
 use crate::certificates::clocks::accepted_time_s;
 
 /// How many absent hosts are remembered, and for how long after their certificates have expired, in seconds.

@@ -6,14 +6,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use gossip::id::HostId;
 use gossip::{Limit, Liveness};
+use node_agent::{Handle, HostRequest, Registry, TICK, interval};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::model::Removals;
 use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-
-use crate::agent::{Handle, HostRequest, Registry, TICK, interval};
 
 /// How often a random host is asked. That brings the removals of hosts that have restarted or gone since.
 const INTERVAL: Duration = Duration::from_secs(60);

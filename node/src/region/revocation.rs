@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use gossip::trust::statement::Revocation;
 use gossip::{Identity, View};
+use node_agent::Handle;
 use node_state::host::{EventKind, HostState, Standing, rfc3339};
 use time::UtcOffset;
-
-use crate::agent::Handle;
 
 /// The hint that tells the operator how a revoked host can rejoin.
 pub(super) const RETURN: &str = "to join again, run `warren down` here, and `warren up` with a new token";

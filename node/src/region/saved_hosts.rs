@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use gossip::Timings;
 use gossip::view::Host;
+use node_agent::store::{Store, WriteBudget};
+use node_agent::{Handle, TICK, interval};
 use node_state::error::Error;
 use node_state::host::HostState;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
-
-use crate::agent::{Handle, TICK, interval};
-use crate::store::{Store, WriteBudget};
 
 /// How often changed records are saved, within a budget. The death of a host is saved at once, so that a restarted agent does not consider
 /// that host alive.

@@ -10,6 +10,7 @@ use gossip::id::NetworkId;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::tables::DeniedPackets;
+use node_agent::{AgentState, Handle, HostRequest, Registry, interval};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::model::Entry;
@@ -18,7 +19,6 @@ use node_state::metrics::Samples;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::agent::{AgentState, Handle, HostRequest, Registry, interval};
 use crate::certificates::clocks::accepted_time_s;
 
 /// Shorter than the cool-down of an address, so that the client of a packet is still known.

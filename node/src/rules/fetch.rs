@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::Limit;
 use gossip::id::{HostId, NetworkId};
+use node_agent::{AgentState, Handle, HostRequest, Registry, stopping};
 use node_state::error::Error;
 use node_state::host::HostState;
 use node_state::host::policy::{FetchOutcome, Policy, RuleStanding, RuleSync, Rulebook, is_source};
@@ -17,8 +18,6 @@ use gossip::trust::{Trust, TrustStore};
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
-
-use crate::agent::{AgentState, Handle, HostRequest, Registry, stopping};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial and maximum time between the starts of two attempts with one digest.

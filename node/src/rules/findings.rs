@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::trust::Trust;
+use node_agent::{AgentState, old_hosts};
 use node_state::finding::{Finding, Impact};
 use node_state::host::allocation::Ledger;
 use node_state::host::policy::{AllowRule, AppSelector, Policy, RuleMode, RuleStanding};
 use tokio::time::Instant;
 
 use super::observed::apps_of;
-use crate::agent::{AgentState, old_hosts};
 
 /// How many networks are named for one kind of problem.
 const NAMED_MAX: usize = 10;

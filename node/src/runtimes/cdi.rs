@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use gossip::id::{IdOrName, NetworkId};
 use gossip::{Liveness, View};
+use node_agent::AgentState;
+use node_agent::store;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-
-use crate::agent::AgentState;
-use crate::store;
 
 /// The kind of the devices, as in `--device warren.dev/network=shop`.
 const KIND: &str = "warren.dev/network";

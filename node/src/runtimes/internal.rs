@@ -8,13 +8,12 @@ use gossip::Ability;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use netplumb::netlink::default_address;
+use node_agent::{AgentState, Findings};
 use node_state::finding::{Finding, Impact};
 use node_state::host::allocation::Ledger;
 use node_state::host::model::Entry;
 use node_state::text::{shell_word, some_names};
 use parking_lot::Mutex;
-
-use crate::agent::{AgentState, Findings};
 
 /// Whether a container's user has put it into a private network and a bridge, by the inode of its namespace. As in Docker, such
 /// a container is meant to reach the outside.

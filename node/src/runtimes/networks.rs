@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use ipnet::Ipv4Net;
+use node_agent::{AgentState, Findings, Handle};
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};
@@ -21,7 +22,6 @@ use tokio::time::Instant;
 
 use super::docker::engine::{Engine, NETWORK, Network};
 use super::podman;
-use crate::agent::{AgentState, Findings, Handle};
 use crate::api::RuntimeNetworks;
 use crate::networks::check_network_name;
 use crate::networks::records::remove_if_unused;

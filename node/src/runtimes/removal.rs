@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use node_agent::store::has_docker_networks;
 use node_state::config::Config;
 use node_state::error::{Error, ErrorKind};
 use serde::Serialize;
@@ -15,7 +16,6 @@ use super::disconnections::{Disconnection, region_cas};
 use super::docker::engine::{Engine, Network};
 use super::docker::with_removals_allowed;
 use super::networks::{ContainerRuntime, own_id};
-use crate::store::has_docker_networks;
 
 /// How long a request may take. The first one may have to wait for Docker to start.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::NetworkId;
+use node_agent::FindingSlot;
 use node_state::error::{Error, ErrorKind};
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::{Entry, Journal, LabelHashes, RuntimeLabels};
@@ -24,7 +25,6 @@ use super::docker::engine::{Container, Engine, RuntimeEvent};
 use super::hints::Caller;
 use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
-use crate::agent::FindingSlot;
 use crate::api::ApiState;
 use crate::members::listeners::reports_start_and_stop;
 use backlog::Backlog;

@@ -3,11 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use node_agent::store::{create_directories, if_found, sync_name, write_whole};
 use node_state::config::{Config, FindAddress, not_toml};
 use node_state::error::{Error, ErrorKind};
 use toml_edit::{DocumentMut, Item, Value, table};
-
-use crate::store::{create_directories, if_found, sync_name, write_whole};
 
 /// The comment after each value that `warren up` has set, so that `warren down` removes only those values.
 const MARK: &str = " # set by `warren up`";

@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::store::{create_directories, create_directory, gone, sync_name, write_whole};
+use node_agent::store::{create_directories, create_directory, gone, sync_name, write_whole};
 
 /// A list of paths, one per line.
 pub struct InstalledFiles {

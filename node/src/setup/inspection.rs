@@ -10,6 +10,7 @@ use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
 use gossip::trust::key::VerifyingKey;
 use netplumb::netlink::default_address;
+use node_agent::store::known_hosts;
 use node_state::config::DEFAULT_PATH;
 use node_state::error::Error;
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,6 @@ use super::membership::{Membership, is_agent_running};
 use super::{host_key, systemd};
 use crate::certificates;
 use crate::region::address;
-use crate::store::known_hosts;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]

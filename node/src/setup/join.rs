@@ -9,6 +9,7 @@ use gossip::invitation::{Admission, JoinRefused, JoinRoute, Remoteness, Token, r
 use gossip::quic::join::wait_for_caller;
 use gossip::trust::certificate::all_from_pem_file;
 use gossip::{Identity, Limit};
+use node_agent::store::{forget_region, gone};
 use node_state::config::{Config, DEFAULT_VXLAN_PORT};
 use node_state::error::{Error, ErrorCode};
 use tokio::time::timeout;
@@ -25,7 +26,6 @@ use super::via::Via;
 use crate::certificates;
 use crate::client::block_on;
 use crate::region::address;
-use crate::store::{forget_region, gone};
 
 /// Reads a token, from standard input if the text is `-`.
 ///

@@ -8,6 +8,7 @@ use std::time::Duration;
 use gossip::KnownHost;
 use gossip::id::HostId;
 use gossip::record::MemberState;
+use node_agent::store::{DirStore, Store as _, known_hosts, lock_directory};
 use node_state::config::Config;
 use node_state::error::Error;
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,7 +18,6 @@ use super::progress::Progress;
 use super::systemd;
 use crate::api::{HostDiagnosis, ResetRequest, ResetResponse, Status};
 use crate::client::Client;
-use crate::store::{DirStore, Store as _, known_hosts, lock_directory};
 
 /// How long an agent may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,9 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gossip::id::HostId;
+use node_agent::store::{create_directory, gone, sync_name, write_whole};
 use node_state::error::Error;
-
-use crate::store::{create_directory, gone, sync_name, write_whole};
 
 /// A step that stays due if its command fails or is interrupted.
 pub struct PendingStep(PathBuf);

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use node_agent::store::{gone, sync_name};
 use node_state::error::Error;
 
 use super::files::InstalledFiles;
-use crate::store::{gone, sync_name};
 
 /// Directories from which a service may run programs. A binary in any other directory might belong to a user or
 /// disappear on reboot, or SELinux might prevent systemd from running it.

@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use netplumb::plan::Prune;
 use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
+use node_agent::store::{self, DirStore, Store as _, gone, sync_name};
 use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
@@ -18,7 +19,6 @@ use crate::client::block_on;
 use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
 use crate::forwards::status::{end_all, remove_sockets};
-use crate::store::{self, DirStore, Store as _, gone, sync_name};
 
 /// How much of the journal a reset removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,7 @@ async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogAr
     let failed = projection::DisplayNames::new(&stored.entries).errors(&report);
     anyhow::ensure!(failed.is_empty(), "cannot remove everything, try again: {}", failed.join("; "));
     for file in stored.entries.iter().filter_map(|entry| entry.resolv_conf.as_ref()) {
-        crate::dns::remove_name_server(file, config.dns.listen);
+        node_agent::dns::remove_name_server(file, config.dns.listen);
     }
     kernel.remove_orphans(&OwnedObjects::default()).await?;
     for id in stored.items().keys() {

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use netplumb::engine::EngineServer;
+use node_agent::store::{sync_name, write_whole};
 use node_state::config::DEFAULT_ENGINE_SOCKET;
 use node_state::error::Error;
 use node_state::text::one_line;
@@ -15,7 +16,6 @@ use super::pause;
 use super::progress::Progress;
 use super::units::{self, UNITS};
 use super::{program, runtimes};
-use crate::store::{sync_name, write_whole};
 
 /// The directory for units that an administrator installs.
 const OWN_UNITS: &str = "/etc/systemd/system";

@@ -4,6 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use gossip::invitation::Token;
+use node_agent::store::{known_hosts, save_displaced_seeds};
 use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
 use node_state::error::Error;
 use node_state::text::allow_udp;
@@ -13,7 +14,6 @@ use super::config_document::ConfigDocument;
 use crate::certificates;
 use crate::client::block_on;
 use crate::region::{address, displacement};
-use crate::store::{known_hosts, save_displaced_seeds};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use gossip::Limit;
 use gossip::id::HostId;
 use netplumb::netns;
+use node_agent::{Handle, HostRequest, Registry};
 use node_state::finding::Finding;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -24,7 +25,6 @@ use tokio::time::{Instant, sleep_until};
 
 use self::failure::FailedConnection;
 use self::rounds::FailureRounds;
-use crate::agent::{Handle, HostRequest, Registry};
 
 /// The pause between two full rounds. It grows with the members, so that a large host spends no larger share of its time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);

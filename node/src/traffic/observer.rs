@@ -10,6 +10,7 @@ use netplumb::nft::flows::{self, Flows};
 use netplumb::state::InterfaceRef;
 use netplumb::traffic::tcp_sockets;
 use netplumb::{Kernel, netns};
+use node_agent::AgentState;
 use node_state::host::model::Entry;
 use node_state::host::projection;
 use node_state::metrics::Samples;
@@ -22,7 +23,6 @@ use super::log::{LogPage, LogQuery};
 use super::report::HostReport;
 use super::tally::{MemberReading, SocketSummary, Tally};
 use super::tap::Tap;
-use crate::agent::AgentState;
 
 /// How long a reading is reused, regardless of the number of callers.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);

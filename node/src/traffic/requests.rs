@@ -5,12 +5,12 @@ use std::sync::Arc;
 use gossip::Limit;
 use gossip::id::NetworkId;
 use netplumb::kernel::Kernel;
+use node_agent::{Handle, HostRequest, Registry};
 use serde::{Deserialize, Serialize};
 
 use super::log::{LogPage, LogQuery};
 use super::observer::Observer;
 use super::report::HostReport;
-use crate::agent::{Handle, HostRequest, Registry};
 
 /// Report the traffic of your members in this network.
 #[derive(Serialize, Deserialize)]

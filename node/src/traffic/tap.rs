@@ -8,6 +8,7 @@ use std::{io, mem};
 
 use netplumb::state::InterfaceRef;
 use netplumb::traffic::{Capture, RequestSample};
+use node_agent::AgentState;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Mutex, oneshot, watch};
@@ -18,7 +19,6 @@ use super::directory::Party;
 use super::exchanges::Exchanges;
 use super::sampling::Sampling;
 use super::tally::Tally;
-use crate::agent::AgentState;
 
 /// The pause between two batches. The kernel timestamps each segment, so the pause does not affect measured durations.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
+use node_agent::AgentState;
 use node_state::text::{count, size};
 
 use super::markup::{Tone, escape, prose, section};
 use super::network;
 use super::scene::{Scene, members, network_name};
-use crate::agent::AgentState;
 use crate::api::v1::status::Status;
 use crate::client::http::segment;
 use crate::paths::report::PathDetail;

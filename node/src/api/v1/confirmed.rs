@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use gossip::id::HostId;
+use node_agent::Confirmations;
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::agent::Confirmations;
 
 /// The hosts on which a change is in force.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

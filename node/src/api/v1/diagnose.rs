@@ -10,6 +10,7 @@ use axum::extract::State;
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::view::Host;
+use node_agent::AgentState;
 use node_state::error::Error;
 use node_state::host::policy::{AppSelector, RulePorts};
 use node_state::text::schema;
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::find;
-use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;

@@ -6,6 +6,7 @@ use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState};
 use netplumb::tables::STABLE_RANGE;
+use node_agent::AgentState;
 use node_state::error::Error;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::projection::Readiness;
@@ -13,7 +14,6 @@ use node_state::host::projection::{self, StableName};
 use node_state::text::{member_name, placement_names};
 use resolver::IN_NAMESPACE;
 
-use crate::agent::AgentState;
 use crate::diagnosis::explain::PathEnd;
 use crate::members::has_stable_address;
 

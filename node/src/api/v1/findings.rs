@@ -8,13 +8,13 @@ use axum::extract::State;
 use futures::{StreamExt as _, stream};
 use gossip::Liveness;
 use gossip::id::HostId;
+use node_agent::AgentState;
 use node_state::error::Error;
 use node_state::finding::Finding;
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::problem::Rejection;
 use crate::diagnosis::ListFindings;

@@ -7,6 +7,8 @@ use std::str::FromStr as _;
 use gossip::id::{MemberId, NetworkId};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
+use node_agent::AgentState;
+use node_agent::dns::StableScope;
 use node_state::config::Dns;
 use node_state::error::Error;
 use node_state::host::model::Entry;
@@ -15,9 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::find::find;
-use crate::agent::AgentState;
 use crate::diagnosis::explain::PathEnd;
-use crate::dns::StableScope;
 
 /// The result of a DNS lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -73,7 +73,8 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     let synced = state.view.complete || state.view.hosts.len() > 1;
     let project =
         asker.and_then(|_| state.journal.live().filter(is_asker).find_map(|e| e.discovery.project.as_ref()));
-    let scope = crate::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
+    let scope =
+        node_agent::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
     let hidden = node_state::host::projection::HiddenNames::of(&state.view, &state.journal);
     let mut hidden_names = Vec::new();
     let mut namespace = None;

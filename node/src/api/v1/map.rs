@@ -11,6 +11,7 @@ use gossip::View;
 use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, NetworkRecord};
+use node_agent::{HostRequest, ask_hosts, hosts_of};
 use node_state::error::Error;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::policy::{AllowRule, DenialCount, RuleMode};
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::problem::Rejection;
 
-use crate::agent::{HostRequest, ask_hosts, hosts_of};
 use crate::api::input::Query;
 use crate::rules::{ReportDenied, observed};
 use crate::traffic::ReportTraffic;

@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::response::NoContent;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::MemberState;
+use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::host::allocation::MemberKey;
@@ -19,7 +20,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path, Query};
 use crate::api::problem::Rejection;
@@ -281,7 +281,7 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
         subnet: entry.claim.subnet,
         dns: ResolvConf {
             nameserver: config.dns.listen,
-            fallbacks: if may_fall_back { crate::dns::fallbacks() } else { Vec::new() },
+            fallbacks: if may_fall_back { node_agent::dns::fallbacks() } else { Vec::new() },
             search: Vec::new(),
             options: ["edns0", "timeout:2", "attempts:3"].map(Into::into).to_vec(),
         },

@@ -8,6 +8,7 @@ use axum::extract::State;
 use gossip::id::{HostId, Name, NetworkId, Region};
 use gossip::record::NetworkRecord;
 use netplumb::engine::EngineStatus;
+use node_agent::stopping;
 use node_state::finding::{Finding, Severity};
 use node_state::host::allocation::Ledger;
 use node_state::host::allocation::ledger::AddressCounts;
@@ -16,7 +17,6 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::agent::stopping;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;

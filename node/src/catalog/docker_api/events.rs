@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures::{Stream, stream};
 use gossip::id::NetworkId;
+use node_agent::AgentState;
 use tokio::sync::watch;
 
-use crate::agent::AgentState;
 use crate::catalog::description::HealthStatus;
 use crate::catalog::documents;
 use crate::catalog::filters::DockerFilters;

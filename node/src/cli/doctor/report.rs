@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use node_agent::store::write_whole;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::text::without_secrets;
@@ -10,7 +11,6 @@ use serde_json::{Value, json};
 use super::checks::CheckResult;
 use crate::client::Client;
 use crate::setup::{delivery, systemd};
-use crate::store::write_whole;
 
 /// The parts of the API that the report quotes.
 const ROUTES: [&str; 7] = ["status", "hosts", "networks", "members", "region", "findings", "events"];

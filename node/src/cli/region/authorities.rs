@@ -11,6 +11,7 @@ use std::time::Duration;
 use gossip::id::HostId;
 use gossip::trust::Trust;
 use gossip::trust::key::SigningKey;
+use node_agent::store::sync_name;
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
 use serde::Serialize;
@@ -24,7 +25,6 @@ use crate::cli::output::{self, Output};
 use crate::client::Client;
 use crate::setup::pause;
 use crate::setup::progress::Progress;
-use crate::store::sync_name;
 
 /// How often to check whether the hosts have renewed their certificates.
 const POLL: Duration = Duration::from_millis(500);

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{first_release_name, from_pem_file};
+use node_agent::store::{gone, sync_name};
 use node_state::error::Error;
 
 use super::HOST_DAYS;
 use crate::certificates::{CA_KEY, ca_files};
 use crate::cli::output::Output;
-use crate::store::{gone, sync_name};
 
 /// The subdirectory that keeps the old files.
 const OLD: &str = "0.1.0";

@@ -4,9 +4,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use node_agent::store::{create_directories, gone, sync_name, write_whole};
 use serde_json::{Value, json};
-
-use crate::store::{create_directories, gone, sync_name, write_whole};
 
 /// The supported versions of CNI, the oldest first.
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];

@@ -7,6 +7,7 @@ mod tracker;
 use std::sync::Arc;
 
 use gossip::id::MemberId;
+use node_agent::{AgentState, Handle, TICK};
 use node_state::host::model::{Entry, Journal, PlacementId};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -16,7 +17,6 @@ use self::findings::LastingFindings;
 pub(super) use self::report::{Placement, PlacementReport, PlacementState};
 use self::tracker::PlacementTracker;
 use super::sandbox;
-use crate::agent::{AgentState, Handle, TICK};
 use crate::api::ApiState;
 use crate::members::claim_ordinal;
 

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
+use node_agent::AgentState;
 use node_state::finding::Finding;
 use node_state::host::allocation::Ledger;
 use node_state::host::policy::{AllowRule, AppSelector, RuleMode};
 use node_state::text::member_name;
 use serde::{Deserialize, Serialize};
-
-use crate::agent::AgentState;
 
 /// How a connection fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

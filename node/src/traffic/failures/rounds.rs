@@ -7,6 +7,7 @@ use gossip::id::MemberId;
 use gossip::record::MemberState;
 use netplumb::nft::flows;
 use netplumb::traffic::{TcpStatistics, tcp_sockets, tcp_statistics};
+use node_agent::AgentState;
 use node_state::finding::Finding;
 use node_state::host::model::Entry;
 use node_state::host::policy::Denials;
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 
 use super::sightings::{ConnectionReading, Sightings};
 use super::streaks::{PAUSE_MAX, Streaks};
-use crate::agent::AgentState;
 
 /// How many members a short round reads. Listing one member's sockets scans the socket table of the whole host.
 const RETRYING_MAX: usize = 4;
@@ -113,10 +113,10 @@ impl WatchedMember {
 mod tests {
     use gossip::id::NetworkId;
     use gossip::testing::MemoryNetwork;
+    use node_agent::store::MemoryStore;
 
     use super::*;
     use crate::assembly::fixtures::{agent, call, kernel};
-    use crate::store::MemoryStore;
 
     #[tokio::test(start_paused = true)]
     async fn a_container_is_reported_for_as_long_as_its_connections_cannot_be_read() {

@@ -8,12 +8,12 @@ use gossip::record::MemberState;
 use netplumb::nft::flows::{FlowCounts, Flows};
 use netplumb::tables::{IpProtocol, STABLE_RANGE};
 use netplumb::traffic::{SocketState, TcpSocket};
+use node_agent::AgentState;
 use node_state::host::model::Entry;
 use node_state::host::policy::{AllowRule, AppSelector, Denials, RulePorts};
 use node_state::host::projection::StableName;
 
 use super::failure::{ConnectionEnd, FailedConnection, FailureKind, is_denied};
-use crate::agent::AgentState;
 use crate::traffic::directory::Directory;
 
 /// A member's connections at one moment. A part that was not read is None.

@@ -6,6 +6,7 @@ use gossip::Limit;
 use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use gossip::trust::certificate::CertificateHash;
+use node_agent::store::remember_limit;
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
 
@@ -15,7 +16,6 @@ use crate::certificates::limits;
 use crate::cli::output;
 use crate::client::Client;
 use crate::setup::inspection::Inspection;
-use crate::store::remember_limit;
 
 /// What the machine is to this region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

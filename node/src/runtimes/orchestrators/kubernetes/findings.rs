@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use gossip::record::{MemberRecord, MemberState};
+use node_agent::AgentState;
 use node_state::config::NamespaceGrant;
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::PlacementId;
 use node_state::text::placement_names::IN_NAMESPACE;
 
 use super::pod;
-use crate::agent::AgentState;
 
 /// The namespace in a pod's alias. An alias that is a hash has none.
 fn namespace(record: &MemberRecord) -> Option<&str> {

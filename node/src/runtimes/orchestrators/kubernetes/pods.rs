@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
+use node_agent::TICK;
 use node_state::config::Kubernetes;
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::PlacementId;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::kubeconfig;
 use super::pod::{Pod, PodMetadata};
-use crate::agent::TICK;
 use crate::api::ApiState;
 use crate::client::http::segment;
 use crate::runtimes::orchestrators::http::{ApiConnection, ApiRefusal, BYTES_MAX, TIMEOUT, or_empty, within};

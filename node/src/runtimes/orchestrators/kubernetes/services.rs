@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::Finding;
 use node_state::host::allocation::Ledger;
@@ -15,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::kubeconfig;
-use crate::agent::AgentState;
 use crate::api::ApiState;
 use crate::networks::subnets::is_assigned_from;
 use crate::runtimes::orchestrators::http::or_empty;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::{fs, io};
 
 use blake2::{Blake2s256, Digest as _};
+use node_agent::TICK;
+use node_agent::store::write_whole;
 use node_state::config::{Config, Nomad};
 use node_state::finding::Finding;
 use node_state::text::shell_word;
@@ -13,11 +15,9 @@ use tokio::time::sleep;
 
 use super::outside;
 use super::reload::{NomadReloads, load_marker};
-use crate::agent::TICK;
 use crate::api::ApiState;
 use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
 use crate::runtimes::orchestrators::cni_lists::{self, PluginList};
-use crate::store::write_whole;
 
 const STAMP: &str = "warren-networks";
 const STAMP_HEAD: &str =

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
+use node_agent::TICK;
 use node_state::config::Config;
 use node_state::finding::Finding;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
-use crate::agent::TICK;
 use crate::runtimes::processes::{self, HostProcess};
 
 /// How long Nomad may take to start, if its API cannot tell.

@@ -182,10 +182,12 @@ impl Handle {
     }
 }
 
+/// The error for work that the agent's stop has ended.
 pub fn stopping() -> Error {
     Error::stopping()
 }
 
+/// The error for a change that the kernel has not made in time.
 pub fn kernel_timeout(awaited: &str) -> Error {
     Error::timeout(format!("the kernel was not ready in time: still waiting for {awaited}"))
         .hint("see the agent's log for the operation that is stuck")

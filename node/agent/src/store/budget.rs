@@ -26,6 +26,7 @@ impl WriteBudget {
         self.paid_at.filter(|paid_at| *paid_at > now + LEAD).map(|paid_at| paid_at - LEAD)
     }
 
+    /// Counts a write against the budget.
     pub fn spend(&mut self, bytes: usize, now: Instant) {
         let cost = Duration::from_secs((bytes as u64 + OVERHEAD_BYTES) / BYTES_PER_SECOND);
         let start = self.paid_at.map_or(now, |paid_at| paid_at.max(now));

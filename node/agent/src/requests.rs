@@ -20,6 +20,7 @@ use super::findings::Findings;
 pub trait HostRequest: Serialize + DeserializeOwned + Send + 'static {
     /// The keys under which the request is nested in JSON. A unit struct is only its name: `{"diagnose":"clock"}`.
     const NAME: &'static [&'static str];
+    /// What the other host answers.
     type Response: Serialize + DeserializeOwned;
 
     /// Whether a limited host may send it. By default, it may not.
@@ -41,6 +42,7 @@ impl HostRequest for AllocationRequest {
 pub struct Responder<T>(oneshot::Sender<Vec<u8>>, PhantomData<fn(T)>);
 
 impl<T: Serialize> Responder<T> {
+    /// Sends its response into this channel.
     pub fn new(reply: oneshot::Sender<Vec<u8>>) -> Responder<T> {
         Responder(reply, PhantomData)
     }
@@ -57,14 +59,15 @@ type Handler = Box<dyn Fn(NodeRequest, Value) -> serde_json::Result<BoxFuture<'s
 pub struct Registry {
     tasks: JoinSet<()>,
     handlers: BTreeMap<Vec<String>, Handler>,
+    /// Where features add the sources of their findings.
     pub findings: Findings,
     /// Takes the source of requests once this host has joined.
     pub joined: mpsc::Sender<mpsc::Receiver<NodeRequest>>,
     requests: mpsc::Receiver<mpsc::Receiver<NodeRequest>>,
 }
 
-impl Registry {
-    pub fn new() -> Registry {
+impl Default for Registry {
+    fn default() -> Registry {
         let (joined, requests) = mpsc::channel(1);
         Registry {
             tasks: JoinSet::new(),
@@ -74,7 +77,9 @@ impl Registry {
             requests,
         }
     }
+}
 
+impl Registry {
     /// Runs a task until the agent stops. Its result is ignored, so that it can end with `?` when the agent stops.
     pub fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
         // Without the box, each task would get its own copy of tokio's machinery.
@@ -186,7 +191,7 @@ mod tests {
     async fn requests_keep_their_wire_format_and_only_valid_ones_are_answered() {
         assert_eq!(encode(&Clock).unwrap(), br#"{"diagnose":"clock"}"#);
         assert_eq!(encode(&Double(4)).unwrap(), br#"{"double":4}"#);
-        let mut registry = Registry::new();
+        let mut registry = Registry::default();
         registry.answer(&7, async |now: u8, _, Clock| Some(now));
         registry.answer(&(), async |(), _, Double(number)| number.checked_mul(2));
         let (requests, received) = mpsc::channel(1);

@@ -24,6 +24,7 @@ pub struct StableScope {
 }
 
 impl ReachableNames {
+    /// The stable names that this host's members can use now.
     pub fn of(local: &HostState) -> ReachableNames {
         // Until the first reconciliation, containers have the tables of the previous agent.
         let zones =

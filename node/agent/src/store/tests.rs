@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
 use gossip::id::NetworkId;
 use gossip::record::{MemberState, NetworkRecord};

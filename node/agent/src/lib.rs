@@ -1,10 +1,11 @@
 //! The agent's core: a small loop that owns the [state of this host](node_state::host), and applies it to gossip, the disk,
 //! the kernel and DNS.
 //!
-//! The loop knows no feature. A feature holds a [`Handle`], with which it reads snapshots, submits changes and asks
+//! The loop never calls a feature. A feature holds a [`Handle`], with which it reads snapshots, submits changes and asks
 //! other hosts. It adds its timers, its answers to other hosts and its findings to a [`Registry`].
 
 mod confirmations;
+pub mod dns;
 mod event_loop;
 mod findings;
 mod handle;
@@ -12,6 +13,7 @@ mod persist;
 mod reconcile;
 mod requests;
 mod snapshot;
+pub mod store;
 mod unapplied;
 
 pub use confirmations::Confirmations;

@@ -34,6 +34,7 @@ impl FindingSlot {
         *self.0.write() = findings.into_iter().collect();
     }
 
+    /// Withdraws this slot's findings.
     pub fn clear(&self) {
         self.0.write().clear();
     }
