@@ -30,6 +30,8 @@ use gossip::Identity;
 use netplumb::NetlinkKernel;
 use node_agent::AgentState;
 use node_agent::store::{DirStore, gone};
+use node_features::assembly::Features;
+use node_features::connections::{Limit, serve};
 use node_state::config::Config;
 use node_state::metrics::Metrics;
 use tokio::net::{TcpListener, UnixListener};
@@ -56,8 +58,6 @@ pub use v1::rules::{ChangedRules, RuleList, RulesRequest};
 pub use v1::status::{NetworkClaims, Status};
 pub use v1::traffic::{MemberTraffic, TrafficCounters};
 
-use crate::assembly::Features;
-use crate::connections::{Limit, serve};
 use connections::limit_puts;
 use problem::{method_not_allowed, path_not_found};
 use public::{own_names, require_own_name};

@@ -9,13 +9,13 @@ use std::time::Duration;
 use gossip::id::{IdOrName, NetworkId};
 use hyper::body::Bytes;
 use hyper::{Method, Response};
+use node_features::members::attach::{AttachOptions, AttachResponse};
 use node_state::error::{Error, ErrorKind, Problem};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use self::http::{RequestError, segment};
-use crate::members::attach::{AttachOptions, AttachResponse};
 
 /// How long a request may take. Every timeout inside the agent is shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -236,11 +236,11 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {
 #[cfg(test)]
 mod tests {
     use axum::Json;
+    use node_features::members::attach::Netns;
     use node_state::host::projection::fixtures;
     use serde_json::Value;
 
     use super::*;
-    use crate::members::attach::Netns;
 
     #[tokio::test]
     async fn an_attach_leaves_out_the_fields_that_an_older_agent_rejects() {

@@ -11,4 +11,4 @@ pub mod ports;
 pub mod process;
 pub mod service;
 
-pub use crate::assembly::{Agent, Environment, Features, start};
+pub use node_features::assembly::{Agent, Environment, Features, start};

@@ -80,7 +80,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             &["node"],
             &[
                 "node/src/api.rs",
-                "node/src/catalog/docker_api.rs",
+                "node/features/src/catalog/docker_api.rs",
                 "node/src/client/http.rs",
                 "node/src/runtimes/docker.rs",
                 "node/src/runtimes/orchestrators/kubernetes/containerd.rs",
@@ -91,7 +91,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
             &["node"],
             &[
                 "node/src/api.rs",
-                "node/src/catalog/docker_api.rs",
+                "node/features/src/catalog/docker_api.rs",
                 "node/src/daemon/service.rs",
                 "node/src/runtimes/docker.rs",
             ],
@@ -110,7 +110,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/src/cli/run.rs",
                 "node/src/daemon/engine.rs",
                 "node/src/daemon/service.rs",
-                "node/src/forwards/launch.rs",
+                "node/features/src/forwards/launch.rs",
                 "node/src/setup/firewall.rs",
                 "node/src/setup/ssh.rs",
                 "node/src/setup/systemd.rs",
@@ -139,9 +139,9 @@ fn only_the_writers_of_readiness_use_its_flags() {
     let allowed = [
         "node/state/src/host/projection/readiness.rs",
         "node/state/src/host/model/journal.rs",
-        "node/src/members/drain.rs",
-        "node/src/forwards.rs",
-        "node/src/members/reservations.rs",
+        "node/features/src/members/drain.rs",
+        "node/features/src/forwards.rs",
+        "node/features/src/members/reservations.rs",
         "node/src/runtimes/watch/member.rs",
     ];
     let mut files = sources("node");

@@ -26,8 +26,9 @@ pub(super) async fn limit_puts(State(free): State<Arc<Semaphore>>, request: Requ
 
 #[cfg(test)]
 mod tests {
+    use node_features::connections::{HEAD_TIMEOUT, Limit, serve};
+
     use super::*;
-    use crate::connections::{HEAD_TIMEOUT, Limit, serve};
     use axum::Router;
     use axum::middleware::from_fn_with_state;
     use axum::routing::get;

@@ -21,6 +21,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::Html;
 use gossip::id::NetworkId;
+use node_features::traffic::{Edge, TrafficMap};
 use node_state::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -33,7 +34,6 @@ use super::v1::map::network_map;
 use super::v1::status::status_of;
 use super::v1::{diagnose, find};
 use crate::api::problem::Rejection;
-use crate::traffic::{Edge, TrafficMap};
 use scene::Scene;
 
 /// How long a network's map is cached for all viewers.

@@ -10,6 +10,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use netplumb::Kernel as _;
+use node_features::region::not_ready;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::host::projection;
@@ -18,7 +19,6 @@ use node_state::text::printable;
 use super::ApiState;
 use super::problem::misdirected;
 use crate::api::problem::Rejection;
-use crate::region::not_ready;
 
 /// The media type of OpenMetrics.
 pub(super) const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
+use node_features::certificates;
 use node_state::error::Error;
 
 use super::config::ConfigArgs;
-use crate::certificates;
 use crate::daemon::last_start;
 use crate::daemon::log::LogArgs;
 use crate::daemon::process::{check_underlay, start};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use node_features::catalog::report::CatalogRow;
 use node_state::error::Error;
 
 use super::output::Output;
-use crate::catalog::report::CatalogRow;
 use crate::client::Client;
 use crate::client::http::segment;
 

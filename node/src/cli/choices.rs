@@ -1,9 +1,8 @@
 //! Options whose values are enums of the lower crates, which do not know clap.
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use node_features::members::attach::Balance;
 use node_state::host::policy::RuleMode;
-
-use crate::members::attach::Balance;
 
 pub(super) fn rule_mode() -> impl TypedValueParser<Value = RuleMode> {
     let values = [

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
+use node_features::region::address;
 use node_state::config::{Config, FindAddress};
 use node_state::error::{Error, ErrorKind};
-
-use crate::region::address;
 
 #[derive(Debug, clap::Args)]
 pub struct ConfigArgs {

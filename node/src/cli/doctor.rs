@@ -13,6 +13,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::identity::Identity;
+use node_features::certificates;
+use node_features::region::address;
 use node_state::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
 use node_state::error::Error;
 use resolver::{Forwarder, system_upstreams};
@@ -23,10 +25,8 @@ use self::checks::{CheckResult, Health};
 use super::config::ConfigArgs;
 use super::output::{self, Output};
 use crate::api::{HostDiagnosis, Status};
-use crate::certificates;
 use crate::client::{Client, block_on};
 use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
-use crate::region::address;
 use crate::setup::firewall;
 
 /// Without an agent, the user is waiting for the reason, and a silent name server must not hold that back.

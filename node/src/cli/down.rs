@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use node_agent::store::gone;
+use node_features::certificates::CA_KEY;
+use node_features::region::address;
 use node_state::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
 use node_state::error::Error;
 use node_state::text::count;
@@ -12,10 +14,8 @@ use serde::Serialize;
 
 use super::output::{self, Output};
 use super::up::require_root;
-use crate::certificates::CA_KEY;
 use crate::client::block_on;
 use crate::daemon::log::LogArgs;
-use crate::region::address;
 use crate::runtimes::disconnections;
 use crate::runtimes::removal::{Disconnected, NetworkRemoval};
 use crate::setup::config_document::ConfigDocument;
@@ -241,7 +241,7 @@ fn remove_networks(args: &DownArgs, progress: &mut Progress) -> Result<HostDown,
     let config = config_or_defaults()?;
     let mut networks = disconnect_and_stop(args, &config, progress)?;
     block_on(networks.finish(&config))?;
-    if let Err(error) = block_on(crate::forwards::status::end_all(&config.run_dir))? {
+    if let Err(error) = block_on(node_features::forwards::status::end_all(&config.run_dir))? {
         networks.leftovers.push(format!("cannot end the forwards: {error}"));
     }
 

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_features::traffic::{Edge, LoggedRequest, TrafficMap};
 use node_state::error::Error;
 use node_state::text::{count, milliseconds, printable, rate};
 use time::OffsetDateTime;
@@ -14,7 +15,6 @@ use super::show::local_offset;
 use super::top::{in_place, size};
 use crate::api::RequestLog;
 use crate::client::Client;
-use crate::traffic::{Edge, LoggedRequest, TrafficMap};
 
 const MAP_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_millis(250);

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use node_features::diagnosis::explain::PingResult;
 use node_state::error::Error;
 use serde::Serialize;
 
@@ -10,7 +11,6 @@ use super::output::Output;
 use crate::api::PingReply;
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::diagnosis::explain::PingResult;
 
 #[derive(Debug, clap::Args)]
 #[command(

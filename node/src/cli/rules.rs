@@ -7,6 +7,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_features::rules::observed::{self, Suggestion, Suggestions};
+use node_features::rules::range_offers::RangeOffer;
+use node_features::traffic::TrafficMap;
 use node_state::error::{Error, ErrorKind};
 use node_state::host::policy::{AllowRule, RuleMode};
 use node_state::text::{count, duration};
@@ -15,9 +18,6 @@ use super::confirmed;
 use super::output::{self, Output, note};
 use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
 use crate::client::Client;
-use crate::rules::observed::{self, Suggestion, Suggestions};
-use crate::rules::range_offers::RangeOffer;
-use crate::traffic::TrafficMap;
 
 #[derive(Debug, clap::Args)]
 #[command(

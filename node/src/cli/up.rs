@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use gossip::invitation::Token;
+use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
 
 use super::output::{self, Output};
 use crate::daemon::log::LogArgs;
 use crate::daemon::process;
-use crate::region::{address, displacement};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
 use crate::setup::{host_key, join, orchestrators, program, runtimes, systemd, turn, via};
 

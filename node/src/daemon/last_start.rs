@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use node_agent::store::write_whole;
+use node_features::region::address;
 use node_state::config::{Config, FindAddress};
 use node_state::error::Error;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::service;
-use crate::region::address;
 
 const FILE: &str = "last-start.json";
 /// How long the first start of a boot waits for the last address. The container runtimes wait for the agent meanwhile.

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
+use node_features::members::attach::{AttachOptions, AttachResponse, Balance, Netns};
 use node_state::error::{Error, ErrorKind};
 use serde_json::{Value, json};
 
@@ -26,7 +27,6 @@ use super::orchestrators::cni_lists::VERSIONS;
 use super::{spelling, warn};
 use crate::api::{MemberRow, Status};
 use crate::client::{Client, member_path};
-use crate::members::attach::{AttachOptions, AttachResponse, Balance, Netns};
 
 /// What release 0.1.0 put before the container ID to name an attachment.
 const OLD_PREFIX: &str = "cni-";
@@ -255,7 +255,7 @@ impl Invocation {
             app,
             process: process
                 .or_else(|| self.config.process.clone())
-                .unwrap_or_else(crate::members::attach::web),
+                .unwrap_or_else(node_features::members::attach::web),
             ordinal: given("ordinal").map(|text| text.parse().map_err(|e| bad("ordinal", &e))).transpose()?,
             balance: given("balance")
                 .map(|text| text.parse::<Balance>().map_err(|e| bad("balance", &e)))

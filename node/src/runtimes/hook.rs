@@ -9,13 +9,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_features::members::attach::{AttachOptions, Netns, app_of_container};
 use node_state::error::Error;
 use serde::Deserialize;
 
 use super::hints::Caller;
 use super::spelling;
 use crate::client::{Client, container_path, member_path};
-use crate::members::attach::{AttachOptions, Netns, app_of_container};
 
 /// The hook's arguments.
 #[derive(Debug, clap::Args)]
@@ -103,7 +103,7 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
     let name = state.name();
     let request = AttachOptions {
         app: Some(own.app(name.as_deref())?),
-        process: own.get("type")?.unwrap_or_else(crate::members::attach::web),
+        process: own.get("type")?.unwrap_or_else(node_features::members::attach::web),
         ordinal: own.get("ordinal")?,
         balance: own.get("balance")?,
         resolv_conf: state.resolv_conf(),

@@ -13,6 +13,8 @@ use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, Name, NetworkId, ProcessType};
 use netplumb::netlink::default_address;
+use node_features::members::attach::NEEDS_BRIDGE;
+use node_features::members::attach::{AttachOptions, AttachResponse, Netns};
 use node_state::error::Error;
 use node_state::host::projection;
 use serde_json::{Map, Value, json};
@@ -22,8 +24,6 @@ use super::hints::Caller;
 use super::{podman, warn};
 use crate::api::MemberRow;
 use crate::client::{Client, container_path};
-use crate::members::attach::NEEDS_BRIDGE;
-use crate::members::attach::{AttachOptions, AttachResponse, Netns};
 
 /// The directory in which netavark looks for plugins.
 const DIRECTORY: &str = "netavark";
@@ -111,7 +111,7 @@ fn setup(client: &Client, netns: &str, mut exec: SetupRequest) -> Result<Value, 
     exec.network_options.static_mac.take_if(|mac| was_reported(client, mac));
     let request = AttachOptions {
         app,
-        process: process.unwrap_or_else(crate::members::attach::web),
+        process: process.unwrap_or_else(node_features::members::attach::web),
         ordinal,
         ifname: Some(exec.network_options.interface_name.clone()),
         address: exec.address(),

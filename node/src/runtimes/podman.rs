@@ -4,10 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use node_features::members::attach::PODMAN_RESOLV_CONF;
 use node_state::error::Error;
 
 use super::docker::engine::Container;
-use crate::members::attach::PODMAN_RESOLV_CONF;
 
 /// Where Podman keeps the files of running containers by default.
 const RUN_ROOT: &str = "/run/containers/storage";

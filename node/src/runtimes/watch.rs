@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use gossip::id::NetworkId;
 use node_agent::FindingSlot;
+use node_features::members::listeners::reports_start_and_stop;
 use node_state::error::{Error, ErrorKind};
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::{Entry, Journal, LabelHashes, RuntimeLabels};
@@ -26,7 +27,6 @@ use super::hints::Caller;
 use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
 use crate::api::ApiState;
-use crate::members::listeners::reports_start_and_stop;
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
 use sharing::{LabelSharing, label_hash};

@@ -7,17 +7,17 @@ use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
 use gossip::invitation::Token;
 use gossip::quic::bind_tcp;
+use node_features::certificates::{self, ca_files};
+use node_features::paths::tcp;
+use node_features::region::address;
 use node_state::config::{Config, DEFAULT_PATH, FindAddress, Tls, seed};
 use node_state::error::Error;
 
 use super::config_document::ConfigDocument;
 use super::pending::PendingStep;
 use super::region_name;
-use crate::certificates::{self, ca_files};
 use crate::daemon::group::group_id;
 use crate::daemon::ports::{PortOwner, port_owners, vxlan_rival};
-use crate::paths::tcp;
-use crate::region::address;
 
 #[derive(Debug, clap::Args)]
 pub struct Choices {

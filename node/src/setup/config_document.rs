@@ -133,8 +133,9 @@ fn is_own(item: &Item) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use node_features::region::address;
+
     use super::*;
-    use crate::region::address;
 
     const OPERATOR: &str = "# Ours.\nhost = \"a\"\ngossip = { interval_ms = 200 }\n\n[dns] # no outside names\nforward = false\n";
 

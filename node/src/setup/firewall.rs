@@ -12,13 +12,13 @@ use std::process::{Command, Stdio};
 use gossip::stand_in::is_stand_in;
 use netplumb::netlink::{default_address, interface_with};
 use node_agent::store::{create_directory, gone, if_found, known_hosts, write_whole};
+use node_features::region::address;
 use node_state::config::Config;
 use node_state::error::Error;
 use serde::{Deserialize, Serialize};
 
 use self::rules::IncomingPackets;
 pub use self::rules::{Access, HostPort};
-use crate::region::address;
 
 /// The file in the state directory that lists the rules that warren has added.
 const ADDED_RULES: &str = "firewall.json";

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use gossip::Identity;
 use gossip::invitation::{FormerIdentity, JoiningHost, Token};
 use node_agent::store::sync_name;
+use node_features::certificates::ca_files;
 use node_state::config::{Config, Tls};
 use node_state::error::Error;
-
-use crate::certificates::ca_files;
 
 /// Where a new key waits for its certificate.
 pub fn next_path(tls: &Tls) -> PathBuf {

@@ -11,6 +11,8 @@ use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
 use gossip::trust::key::VerifyingKey;
 use netplumb::netlink::default_address;
 use node_agent::store::known_hosts;
+use node_features::certificates;
+use node_features::region::address;
 use node_state::config::DEFAULT_PATH;
 use node_state::error::Error;
 use serde::{Deserialize, Serialize};
@@ -19,8 +21,6 @@ use super::config_document::ConfigDocument;
 use super::firewall::Firewall;
 use super::membership::{Membership, is_agent_running};
 use super::{host_key, systemd};
-use crate::certificates;
-use crate::region::address;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]

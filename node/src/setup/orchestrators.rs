@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use node_features::region::address;
 use node_state::config::{Config, DEFAULT_PATH, NamespaceGrant};
 use node_state::error::Error;
 use node_state::text::count;
@@ -12,7 +13,6 @@ use super::config_document::ConfigDocument;
 use super::files::InstalledFiles;
 use super::program;
 use crate::client::block_on;
-use crate::region::address;
 use crate::runtimes::orchestrators::kubernetes::containerd::{self, CniDirectories};
 use crate::runtimes::orchestrators::kubernetes::{self, chain};
 use crate::runtimes::orchestrators::{cni_lists, nomad};

@@ -9,16 +9,16 @@ use netplumb::plan::Prune;
 use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 use node_agent::store::{self, DirStore, Store as _, gone, sync_name};
+use node_features::certificates::{CA_KEY, NEXT_CA_KEY};
+use node_features::forwards::status::{end_all, remove_sockets};
 use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
 use node_state::host::projection;
 
-use crate::certificates::{CA_KEY, NEXT_CA_KEY};
 use crate::client::block_on;
 use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
-use crate::forwards::status::{end_all, remove_sockets};
 
 /// How much of the journal a reset removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogAr
         engine.shut_down()?;
     }
     gone(std::fs::remove_dir_all(crate::runtimes::cni::deferred::directory(&config.socket())))?;
-    crate::catalog::remove_files(&config.run_dir)?;
+    node_features::catalog::remove_files(&config.run_dir)?;
     clear(&config.run_dir)?;
     for file in config.cdi.iter().chain(&config.docker.plugin) {
         gone(std::fs::remove_file(file).and_then(|()| sync_name(file)))?;

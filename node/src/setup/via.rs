@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use gossip::invitation::Token;
 use node_agent::store::{known_hosts, save_displaced_seeds};
+use node_features::certificates;
+use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
 use node_state::error::Error;
 use node_state::text::allow_udp;
 
 use super::choices::Choices;
 use super::config_document::ConfigDocument;
-use crate::certificates;
 use crate::client::block_on;
-use crate::region::{address, displacement};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 

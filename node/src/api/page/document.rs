@@ -6,6 +6,7 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
 use node_agent::AgentState;
+use node_features::paths::report::PathDetail;
 use node_state::text::{count, size};
 
 use super::markup::{Tone, escape, prose, section};
@@ -13,7 +14,6 @@ use super::network;
 use super::scene::{Scene, members, network_name};
 use crate::api::v1::status::Status;
 use crate::client::http::segment;
-use crate::paths::report::PathDetail;
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");

@@ -1,10 +1,11 @@
 //! The map as SVG: from left to right on wide screens, from top to bottom on narrow ones. Pure.
 
+use node_features::traffic::{Edge, Workload};
+
 use super::layout::{Slot, Spacing, arrange};
 use super::markup::{Tone, escape};
 use super::scene::{Scene, fault, is_idle, magnitude, volume};
 use crate::client::http::segment;
-use crate::traffic::{Edge, Workload};
 
 /// The height of a node. All lengths in this file are in pixels.
 const NODE_HEIGHT: f64 = 54.0;

@@ -1,9 +1,10 @@
 //! The result of `explain` for an edge, as the content of the page's dialog. Pure.
 
+use node_features::diagnosis::explain::{Explanation, Step, StepState};
+use node_features::traffic::Edge;
+
 use super::markup::{Tone, escape, prose, table};
 use super::scene::fault;
-use crate::diagnosis::explain::{Explanation, Step, StepState};
-use crate::traffic::Edge;
 
 pub(super) fn render(edge: &Edge, Explanation { from, to, steps, .. }: &Explanation) -> String {
     let first = |state| steps.iter().find(|step| step.state == state);

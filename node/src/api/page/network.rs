@@ -1,12 +1,12 @@
 //! The page's sections about one network: the map, the traffic table, and the apps. Pure.
 
+use node_features::traffic::Edge;
 use node_state::text::{count, member_name, milliseconds, rate};
 
 use super::drawing::{NARROW, WIDE};
 use super::markup::{Tone, escape, number, prose, section, table};
 use super::scene::{Scene, fault, is_idle};
 use crate::client::http::segment;
-use crate::traffic::Edge;
 
 /// Maximum number of rows in the traffic table: for a whole network, and for a selected app.
 const ROWS_MAX: (usize, usize) = (20, 500);

@@ -7,12 +7,12 @@ use gossip::View;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
+use node_features::traffic::{Edge, TrafficMap, Workload};
 use node_state::host::projection::Readiness;
 use node_state::text::{count, rate};
 
 use super::markup::{Tone, escape, number};
 use crate::client::http::segment;
-use crate::traffic::{Edge, TrafficMap, Workload};
 
 /// Maximum number of failing edges per client that get priority, so that a port scanner cannot fill the map.
 const FAILING_PER_CLIENT: usize = 3;

@@ -2,11 +2,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
+use node_features::traffic::{Gap, Workload};
 use node_state::host::projection::fixtures::{entry, pn, view};
 
 use super::markup::Tone;
 use super::*;
-use crate::traffic::{Gap, Workload};
 
 fn edge(from: &str, to: &str) -> Edge {
     let [from, to] = [from, to].map(|app| Workload { app: app.to_owned(), process: "web".to_owned() });

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use node_features::catalog::report::{CatalogRow, rows};
 use node_state::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -10,7 +11,6 @@ use super::find::find;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;
-use crate::catalog::report::{CatalogRow, rows};
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct CatalogQuery {

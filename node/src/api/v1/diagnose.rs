@@ -11,6 +11,20 @@ use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::view::Host;
 use node_agent::AgentState;
+use node_features::certificates::clocks::ReadClock;
+use node_features::diagnosis::ListDrift;
+use node_features::diagnosis::explain::{
+    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, Step, balance_step,
+    check_path, listen_step, outdated_host, rules_step, target_steps,
+};
+use node_features::forwards::probe::ProbeTargets;
+use node_features::members::listeners;
+use node_features::networks::subnets::hidden_routes;
+use node_features::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
+use node_features::paths::fault::PathEvidence;
+use node_features::paths::port_probe::PortProbe;
+use node_features::paths::report::{PathDetail, PathKind};
+use node_features::paths::{DescribePath, other_vxlan_port};
 use node_state::error::Error;
 use node_state::host::policy::{AppSelector, RulePorts};
 use node_state::text::schema;
@@ -24,20 +38,6 @@ use super::find;
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;
-use crate::certificates::clocks::ReadClock;
-use crate::diagnosis::ListDrift;
-use crate::diagnosis::explain::{
-    Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, Step, balance_step,
-    check_path, listen_step, outdated_host, rules_step, target_steps,
-};
-use crate::forwards::probe::ProbeTargets;
-use crate::members::listeners;
-use crate::networks::subnets::hidden_routes;
-use crate::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
-use crate::paths::fault::PathEvidence;
-use crate::paths::port_probe::PortProbe;
-use crate::paths::report::{PathDetail, PathKind};
-use crate::paths::{DescribePath, other_vxlan_port};
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use node_features::members::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
 use node_state::error::Error;
 use node_state::host::model::Entry;
 use schemars::JsonSchema;
@@ -14,7 +15,6 @@ use super::find;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::members::{DRAIN_TIMEOUT, DrainOptions, DrainOutcome};
 
 /// With the time for confirmations and last answers, a drain stays within the time for which `warren drain` waits.
 const TIMEOUT_MAX: Duration = Duration::from_secs(45);

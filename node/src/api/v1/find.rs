@@ -7,15 +7,14 @@ use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType
 use gossip::record::{MemberRecord, MemberState};
 use netplumb::tables::STABLE_RANGE;
 use node_agent::AgentState;
+use node_features::diagnosis::explain::PathEnd;
+use node_features::members::has_stable_address;
 use node_state::error::Error;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::projection::Readiness;
 use node_state::host::projection::{self, StableName};
 use node_state::text::{member_name, placement_names};
 use resolver::IN_NAMESPACE;
-
-use crate::diagnosis::explain::PathEnd;
-use crate::members::has_stable_address;
 
 /// The live members that `text` names, the ready ones first.
 pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {

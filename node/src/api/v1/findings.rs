@@ -9,6 +9,7 @@ use futures::{StreamExt as _, stream};
 use gossip::Liveness;
 use gossip::id::HostId;
 use node_agent::AgentState;
+use node_features::diagnosis::ListFindings;
 use node_state::error::Error;
 use node_state::finding::Finding;
 use node_state::text::schema;
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ApiState;
 use crate::api::problem::Rejection;
-use crate::diagnosis::ListFindings;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many hosts are asked at a time.

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::NoContent;
+use node_features::forwards::{ForwardRow, StartedForward};
 use node_state::error::Error;
 use node_state::host::model::Forward;
 use schemars::JsonSchema;
@@ -11,7 +12,6 @@ use serde::Deserialize;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::forwards::{ForwardRow, StartedForward};
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct ForwardPath {

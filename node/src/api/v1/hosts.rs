@@ -8,6 +8,8 @@ use axum::response::NoContent;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::view::Host;
+use node_features::paths::plan::from_outside;
+use node_features::paths::report::PathDetail;
 use node_state::host::limit;
 use node_state::text::schema;
 use schemars::JsonSchema;
@@ -16,8 +18,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::{Path, Query};
 use crate::api::problem::Rejection;
-use crate::paths::plan::from_outside;
-use crate::paths::report::PathDetail;
 
 /// A host of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -7,6 +7,10 @@ use axum::Json;
 use axum::extract::State;
 use gossip::Limit;
 use gossip::id::{HostId, IdOrName, NetworkId};
+use node_features::certificates::invitations::{self, InvitationList, InvitationRow, invitation_id};
+use node_features::certificates::{InvitationTerms, limits};
+use node_features::networks::NetworkChange;
+use node_features::region::address;
 use node_state::config::{GOSSIP_PORT, seed};
 use node_state::error::Error;
 use node_state::host::allocation::networks::Networks;
@@ -18,10 +22,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::certificates::invitations::{self, InvitationList, InvitationRow, invitation_id};
-use crate::certificates::{InvitationTerms, limits};
-use crate::networks::NetworkChange;
-use crate::region::address;
 
 /// How long a new host is called at most.
 const CALL_MAX: Duration = Duration::from_secs(3600);

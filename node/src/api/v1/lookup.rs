@@ -9,6 +9,7 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
 use node_agent::AgentState;
 use node_agent::dns::StableScope;
+use node_features::diagnosis::explain::PathEnd;
 use node_state::config::Dns;
 use node_state::error::Error;
 use node_state::host::model::Entry;
@@ -17,7 +18,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::find::find;
-use crate::diagnosis::explain::PathEnd;
 
 /// The result of a DNS lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

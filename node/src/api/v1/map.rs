@@ -12,6 +12,11 @@ use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberState, NetworkRecord};
 use node_agent::{HostRequest, ask_hosts, hosts_of};
+use node_features::rules::{ReportDenied, observed};
+use node_features::traffic::ReportTraffic;
+use node_features::traffic::{
+    Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge,
+};
 use node_state::error::Error;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::policy::{AllowRule, DenialCount, RuleMode};
@@ -24,9 +29,6 @@ use crate::api::ApiState;
 use crate::api::problem::Rejection;
 
 use crate::api::input::Query;
-use crate::rules::{ReportDenied, observed};
-use crate::traffic::ReportTraffic;
-use crate::traffic::{Directory, Gap, LogPage, LogPosition, LogQuery, LoggedRequest, TrafficMap, merge};
 
 /// Time limit for a host to read its traffic counters twice, a second apart. A reading covers every peer of every
 /// member, so it can take seconds when the host is overloaded, which is when the map is needed most.

@@ -9,6 +9,9 @@ use axum::response::NoContent;
 use gossip::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType};
 use gossip::record::MemberState;
 use node_agent::AgentState;
+use node_features::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
+use node_features::members::{Propagation, listeners};
+use node_features::region::seeds_unreachable;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::host::allocation::MemberKey;
@@ -23,9 +26,6 @@ use tokio::time::Instant;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path, Query};
 use crate::api::problem::Rejection;
-use crate::members::attach::{AttachOptions, AttachRequest, AttachResponse, ResolvConf};
-use crate::members::{Propagation, listeners};
-use crate::region::seeds_unreachable;
 
 /// A member of a network: an attached container.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -9,6 +9,8 @@ use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::record::MemberState;
 use gossip::view::Host;
 use ipnet::Ipv6Net;
+use node_features::networks::NetworkChange;
+use node_features::networks::records::remove_if_unused;
 use node_state::error::Error;
 use node_state::host::allocation;
 use node_state::host::allocation::networks::Networks;
@@ -22,8 +24,6 @@ use super::status::NetworkClaims;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::networks::NetworkChange;
-use crate::networks::records::remove_if_unused;
 
 /// A network of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -269,7 +269,7 @@ pub(crate) async fn check(
     if let Some(mode) = request.rules {
         api.agent.rules.check_mode(network.clone(), mode).await?;
         if mode == RuleMode::Enforce {
-            crate::rules::check_hosts_enforce(&api.state.borrow(), &network)?;
+            node_features::rules::check_hosts_enforce(&api.state.borrow(), &network)?;
         }
     }
     Ok(NoContent)

@@ -9,6 +9,8 @@ use gossip::id::HostId;
 use gossip::trust::certificate::{HostCertificate, from_pem, to_pem};
 use gossip::trust::key::VerifyingKey;
 use gossip::trust::{Statements, Trust};
+use node_features::certificates::holders::{awaiting_renewal, host_certificates, is_removed, keys};
+use node_features::certificates::statements::HostCertificates;
 use node_state::error::Error;
 use node_state::text::schema;
 use schemars::JsonSchema;
@@ -18,8 +20,6 @@ use super::confirmed::Confirmed;
 use crate::api::ApiState;
 use crate::api::input::Body;
 use crate::api::problem::Rejection;
-use crate::certificates::holders::{awaiting_renewal, host_certificates, is_removed, keys};
-use crate::certificates::statements::HostCertificates;
 
 /// A region's certificates and revocations, as seen by the responding agent.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

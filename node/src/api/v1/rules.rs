@@ -6,6 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use gossip::id::{IdOrName, Name, NetworkId};
 use node_agent::AgentState;
+use node_features::rules::check_hosts_enforce;
+use node_features::rules::observed::{self, Suggestions};
+use node_features::traffic::Gap;
 use node_state::error::Error;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::policy::{AllowRule, Policy, PolicyEdit, RuleMode};
@@ -19,9 +22,6 @@ use super::networks::NetworkPath;
 use crate::api::ApiState;
 use crate::api::input::{Body, Path};
 use crate::api::problem::Rejection;
-use crate::rules::check_hosts_enforce;
-use crate::rules::observed::{self, Suggestions};
-use crate::traffic::Gap;
 
 /// The rules of a network.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

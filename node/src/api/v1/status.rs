@@ -9,6 +9,7 @@ use gossip::id::{HostId, Name, NetworkId, Region};
 use gossip::record::NetworkRecord;
 use netplumb::engine::EngineStatus;
 use node_agent::stopping;
+use node_features::region::not_ready;
 use node_state::finding::{Finding, Severity};
 use node_state::host::allocation::Ledger;
 use node_state::host::allocation::ledger::AddressCounts;
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::ApiState;
 use crate::api::input::Query;
 use crate::api::problem::Rejection;
-use crate::region::not_ready;
 
 /// The state of an agent and its region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

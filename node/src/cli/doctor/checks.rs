@@ -5,17 +5,17 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use gossip::trust::certificate::Validity;
+use node_features::certificates;
+use node_features::diagnosis::explain::PingResult;
+use node_features::paths::fault::PathFault;
+use node_features::paths::report::PathKind;
 use node_state::error::Error;
 use node_state::finding::{Finding, Severity};
 use node_state::text::duration;
 use serde::Serialize;
 
 use crate::api::{HostDiagnosis, RemoteHost, Status};
-use crate::certificates;
 use crate::daemon::ports::PortOwner;
-use crate::diagnosis::explain::PingResult;
-use crate::paths::fault::PathFault;
-use crate::paths::report::PathKind;
 use crate::setup::firewall::Blockage;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use node_features::forwards::ForwardRow;
 use node_state::config::Config;
 use node_state::host::model::{ForwardCommand, PortAddress};
 
 use super::checks::{self, CheckResult};
-use crate::forwards::ForwardRow;
 use crate::setup::firewall::{Access, Firewall, HostPort};
 
 /// One result for each listener that is blocked.

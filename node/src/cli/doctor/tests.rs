@@ -1,9 +1,9 @@
 use gossip::trust::certificate::Validity;
+use node_features::diagnosis::explain::PingResult;
 
 use super::checks::*;
 use crate::api::{HostDiagnosis, RemoteHost};
 use crate::daemon::ports::{PortOwner, sockets};
-use crate::diagnosis::explain::PingResult;
 
 #[test]
 fn old_kernels_fail() {

@@ -4,6 +4,7 @@ use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_features::forwards::{ForwardRow, StartedForward};
 use node_state::error::Error;
 use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 use node_state::text::some_names;
@@ -18,7 +19,6 @@ use crate::api::NetworkDetail;
 use crate::cli::output::{self, Output, note};
 use crate::client::Client;
 use crate::client::http::segment;
-use crate::forwards::{ForwardRow, StartedForward};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ForwardSubcommand {

@@ -11,6 +11,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use netplumb::engine::privileges::{become_unprivileged, raise_fd_limit};
 use netplumb::netns;
+use node_features::forwards::StartedForward;
+use node_features::forwards::relay::dialer::Dialer;
+use node_features::forwards::relay::faults::RecentFaults;
+use node_features::forwards::relay::{listener, tcp, udp};
+use node_features::forwards::status::{ForwardStatus, StatusFile, remove_sockets};
+use node_features::members::attach::{AttachOptions, Balance, Netns};
 use node_state::error::{Error, ErrorKind};
 use node_state::host::model::{Forward, ForwardCommand, PortAddress};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
@@ -26,12 +32,6 @@ use crate::cli::output::note;
 use crate::cli::run::unshare;
 use crate::client::{Client, block_on, member_path};
 use crate::daemon::group::group_id;
-use crate::forwards::StartedForward;
-use crate::forwards::relay::dialer::Dialer;
-use crate::forwards::relay::faults::RecentFaults;
-use crate::forwards::relay::{listener, tcp, udp};
-use crate::forwards::status::{ForwardStatus, StatusFile, remove_sockets};
-use crate::members::attach::{AttachOptions, Balance, Netns};
 
 /// How often the process writes a changed status, and checks whether it has to end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
+use node_features::region::address;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
 
 use crate::cli::output;
-use crate::region::address;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::firewall::{self, Access, Firewall, HostPort};
 

@@ -3,10 +3,12 @@
 use std::process::ExitCode;
 
 use gossip::invitation::Token;
+use node_features::certificates::invitations::{
+    InvitationList, InvitationRow, InvitationState, invitation_id,
+};
 use node_state::error::Error;
 use node_state::text::{count, duration, some_names};
 
-use crate::certificates::invitations::{InvitationList, InvitationRow, InvitationState, invitation_id};
 use crate::cli::output::{self, Output, note};
 use crate::client::Client;
 

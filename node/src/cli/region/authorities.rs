@@ -12,15 +12,15 @@ use gossip::id::HostId;
 use gossip::trust::Trust;
 use gossip::trust::key::SigningKey;
 use node_agent::store::sync_name;
+use node_features::certificates::ca_files::{CA_LIFETIME, key_at, valid_for};
+use node_features::certificates::statements::{add_issuer, drop_retiring, retire_issuer, start_rotation};
+use node_features::certificates::{self, CA_KEY, NEXT_CA_KEY};
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
 use serde::Serialize;
 
 use super::signing::{SigningArgs, publish};
 use crate::api::{RegionDetail, Status};
-use crate::certificates::ca_files::{CA_LIFETIME, key_at, valid_for};
-use crate::certificates::statements::{add_issuer, drop_retiring, retire_issuer, start_rotation};
-use crate::certificates::{self, CA_KEY, NEXT_CA_KEY};
 use crate::cli::output::{self, Output};
 use crate::client::Client;
 use crate::setup::pause;

@@ -1,13 +1,13 @@
 //! The option `--replace` of `warren hosts add` and `warren invite`: makes way for the successor of a lost host.
 
 use gossip::id::HostId;
+use node_features::certificates::ca_files::{CA_LIFETIME, valid_for};
+use node_features::certificates::statements::{add_issuer, hosts_losing_trust, revoke};
 use node_state::error::Error;
 
 use super::authorities;
 use super::signing::{SigningArgs, publish};
 use crate::api::{HostRow, RegionDetail};
-use crate::certificates::ca_files::{CA_LIFETIME, valid_for};
-use crate::certificates::statements::{add_issuer, hosts_losing_trust, revoke};
 use crate::cli::output;
 use crate::client::Client;
 use crate::client::http::segment;

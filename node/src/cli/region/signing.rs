@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use gossip::trust::authority::Authority;
 use gossip::trust::key::SigningKey;
 use gossip::trust::{Statements, Trust};
+use node_features::certificates;
 use node_state::error::Error;
 
 use crate::api::{RegionDetail, SignedStatements};
-use crate::certificates;
 use crate::client::Client;
 
 /// Maximum number of revocations per request.

@@ -9,10 +9,10 @@ use std::time::Duration;
 use gossip::id::{HostId, Region};
 use gossip::trust::certificate::{first_release_name, from_pem_file};
 use node_agent::store::{gone, sync_name};
+use node_features::certificates::{CA_KEY, ca_files};
 use node_state::error::Error;
 
 use super::HOST_DAYS;
-use crate::certificates::{CA_KEY, ca_files};
 use crate::cli::output::Output;
 
 /// The subdirectory that keeps the old files.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use node_features::certificates;
 use node_state::config::Config;
 use node_state::error::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 
 use crate::api::NetworkDetail;
-use crate::certificates;
 use crate::cli::output;
 use crate::client::{Client, block_on};
 use crate::runtimes::disconnections::{Disconnection, region_cas};

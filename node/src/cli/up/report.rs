@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::stand_in::is_private;
+use node_features::certificates::CA_KEY;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
@@ -14,7 +15,6 @@ use serde::Serialize;
 
 use super::reconnect::reconnect_all;
 use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
-use crate::certificates::CA_KEY;
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
 use crate::client::Client;

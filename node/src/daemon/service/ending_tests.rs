@@ -21,6 +21,8 @@ use gossip::{View, Wire as _};
 use netplumb::state::NetnsRef;
 use node_agent::dns::{DnsService, DnsSockets};
 use node_agent::store::{DockerNetwork, MemoryStore, Store, StoredState};
+use node_features::assembly::fixtures;
+use node_features::connections::{Limit, serve};
 use node_state::config::Dns;
 use node_state::host::Event;
 use node_state::host::model::{Item, ItemId};
@@ -30,8 +32,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{PANIC_EXIT_CODE, exit_on_panic};
-use crate::assembly::fixtures;
-use crate::connections::{Limit, serve};
 
 const CASE: &str = "WARREN_TEST_PANIC";
 const THIS: &str = "daemon::service::ending_tests::a_panic_anywhere_ends_the_process";

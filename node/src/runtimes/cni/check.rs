@@ -5,9 +5,8 @@ use std::io;
 use std::os::fd::AsFd as _;
 
 use netplumb::netlink::underlay_mtu;
+use node_features::members::attach::AttachResponse;
 use node_state::error::Error;
-
-use crate::members::attach::AttachResponse;
 
 /// Checks that the member's interface, address and route are in the namespace at `path`. If no agent describes the member, its
 /// `unreachable` route is enough: the next agent restores the rest.

@@ -6,10 +6,9 @@ use std::str::FromStr;
 
 use blake2::{Blake2s256, Digest as _};
 use gossip::id::{AppId, IdOrName, MalformedId, Name, ProcessType};
+use node_features::members::attach::app_of_container;
 use node_state::error::Error;
 use node_state::text::placement_names::IN_NAMESPACE;
-
-use crate::members::attach::app_of_container;
 
 /// The job that the user wrote. Nomad runs a periodic or dispatched job as a child job, whose id has a suffix that
 /// differs for each run.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use netplumb::netlink::remove_returned_interface;
 use node_agent::store::{DockerNetwork, Store as _};
+use node_features::members::attach::{EndpointBinding, MemberSpec};
 use node_state::error::{Error, ErrorKind};
 use node_state::host::model::Entry;
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 
 use super::engine::{self, Network};
 use super::{Driver, ipam, labels, options, wire};
-use crate::members::attach::{EndpointBinding, MemberSpec};
 
 /// How long a call waits for Docker's own API, which is not available while Docker is starting.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;
+use node_features::networks::subnets::{nets_of_hosts, new_subnet};
 use node_state::error::Error;
 use node_state::host::allocation;
 use node_state::host::model::RuntimeEndpoint;
 use serde_json::{Value, json};
 
 use super::{Driver, wire};
-use crate::networks::subnets::{nets_of_hosts, new_subnet};
 
 /// The address space of this driver's pools.
 pub(super) const ADDRESS_SPACE: &str = "warren";

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use gossip::id::{AppId, IdOrName, Name};
 use gossip::record::Discovery;
+use node_features::members::attach::{Balance, MemberSpec, app_of_container};
 use node_state::error::Error;
 use node_state::host::model::RuntimeLabels;
 
-use crate::members::attach::{Balance, MemberSpec, app_of_container};
 use crate::runtimes::spelling;
 
 /// The label with a container's replica number in its Compose service.

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use node_features::catalog::traefik::constraints::referred_labels;
 use node_state::host::model::RuntimeLabels;
 use node_state::text::shell_word;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-
-use crate::catalog::traefik::constraints::referred_labels;
 
 /// Reads `null` as the default, because Go encodes empty maps and lists that way.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {

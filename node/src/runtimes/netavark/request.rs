@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use node_features::members::attach::NEEDS_BRIDGE;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::members::attach::NEEDS_BRIDGE;
 
 /// The fields of a Podman network that the plugin needs.
 #[derive(Debug, Deserialize)]

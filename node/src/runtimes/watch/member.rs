@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_features::members::attach::{AttachOptions, AttachRequest, MemberSpec, Netns, app_of_container};
 use node_state::error::Error;
 use node_state::host::model::Entry;
 
-use crate::members::attach::{AttachOptions, AttachRequest, MemberSpec, Netns, app_of_container};
 use crate::runtimes::docker::engine::Container;
 use crate::runtimes::docker::labels;
 use crate::runtimes::podman;

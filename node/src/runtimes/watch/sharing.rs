@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use blake2::{Blake2s256, Digest as _};
+use node_features::catalog::description::{
+    ContainerDescription, ExposedPort, HealthStatus, LABEL_BYTES_MAX, PORTS_MAX, Withholding, label_bytes,
+};
+use node_features::catalog::{LocalContainer, NamespaceOwner};
 use node_state::config::CatalogSettings;
 use node_state::host::model::{LabelHashes, RuntimeLabels};
 
-use crate::catalog::description::{
-    ContainerDescription, ExposedPort, HealthStatus, LABEL_BYTES_MAX, PORTS_MAX, Withholding, label_bytes,
-};
-use crate::catalog::{LocalContainer, NamespaceOwner};
 use crate::runtimes::docker::engine::Container;
 use crate::runtimes::docker::labels::{self, COMPOSE_PROJECT, COMPOSE_SERVICE, IMAGE_LABELS};
 

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
+use node_features::catalog::LocalContainer;
+use node_features::members::ignored_option;
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::{Entry, Inventory, Journal, LabelHashes, RuntimeLabels};
 use node_state::text::{count, shell_word};
 
 use super::member::NETWORK;
-use crate::catalog::LocalContainer;
-use crate::members::ignored_option;
 use crate::runtimes::docker::engine::{Container, EndpointSettings, Network};
 use crate::runtimes::docker::{labels, options};
 use crate::runtimes::internal::BridgeChoices;

@@ -7,12 +7,12 @@ use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use gossip::trust::certificate::CertificateHash;
 use node_agent::store::remember_limit;
+use node_features::certificates::limits;
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
 
 use super::AddArgs;
 use crate::api::{MemberRow, NetworkDetail, RegionDetail};
-use crate::certificates::limits;
 use crate::cli::output;
 use crate::client::Client;
 use crate::setup::inspection::Inspection;

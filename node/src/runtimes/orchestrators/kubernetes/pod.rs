@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use node_features::members::ignored_option;
 use node_state::config::NamespaceGrant;
 use node_state::finding::Finding;
 use node_state::host::model::PlacementId;
 use serde::Deserialize;
 
-use crate::members::ignored_option;
 use crate::runtimes::orchestrators::placements::{Placement, PlacementState};
 
 /// The annotation that lists a pod's networks.

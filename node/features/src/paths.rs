@@ -54,7 +54,7 @@ const CALLS_MAX: usize = 16;
 
 /// Describe your path to this host.
 #[derive(Serialize, Deserialize)]
-pub struct DescribePath(pub(crate) HostId);
+pub struct DescribePath(pub HostId);
 
 impl HostRequest for DescribePath {
     const NAME: &'static [&'static str] = &["describe-path"];

@@ -143,6 +143,7 @@ impl AttachOptions {
     }
 }
 
+/// The default process type.
 pub fn web() -> ProcessType {
     "web".parse().expect("`web` is a process type")
 }

@@ -77,6 +77,7 @@ impl MemberSpec {
         }
     }
 
+    /// Checks its name, ordinal and ports.
     pub fn check(&self) -> Result<(), Error> {
         check_naming(&self.container, self.ordinal, &self.ports)
     }

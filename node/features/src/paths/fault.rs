@@ -9,11 +9,26 @@ use super::report::{PathDetail, PathKind};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PathFault {
     /// Neither VXLAN nor a link reaches the host.
-    Missing { what: String, fix: String },
+    Missing {
+        /// What is wrong.
+        what: String,
+        /// What to do.
+        fix: String,
+    },
     /// A port probe has failed, and no link has taken over.
-    Blocked { what: String, fix: String },
+    Blocked {
+        /// What is wrong.
+        what: String,
+        /// What to do.
+        fix: String,
+    },
     /// VXLAN should reach the host, but a slower link has had to take over.
-    Bypassed { what: String, fix: String },
+    Bypassed {
+        /// What is wrong.
+        what: String,
+        /// What to do.
+        fix: String,
+    },
     /// Pings through VXLAN are lost.
     SilentTunnel,
     /// Pings through an open link are lost.
@@ -26,6 +41,7 @@ pub struct PathEvidence<'a> {
     pub path: Option<&'a PathDetail>,
     /// Whether nothing, such as NAT, is known to keep VXLAN from reaching the host.
     pub expects_vxlan: bool,
+    /// The result of probing the VXLAN port, if that was tried.
     pub port_probe: Option<PortProbe>,
     /// Whether pings between members are lost.
     pub is_silent: bool,

@@ -14,7 +14,7 @@ use super::report::HostReport;
 
 /// Report the traffic of your members in this network.
 #[derive(Serialize, Deserialize)]
-pub struct ReportTraffic(pub(crate) NetworkId);
+pub struct ReportTraffic(pub NetworkId);
 
 impl HostRequest for ReportTraffic {
     const NAME: &'static [&'static str] = &["diagnose", "traffic"];

@@ -85,12 +85,12 @@ pub(crate) fn config(host: u8, number: u8) -> Config {
 }
 
 /// Waits until the agent has a finding with this code.
-pub(crate) async fn reports<S>(agent: &Agent<MemoryKernel, S>, code: &str) {
+pub async fn reports<S>(agent: &Agent<MemoryKernel, S>, code: &str) {
     wait_for_code(agent, code, true).await;
 }
 
 /// Waits until the agent has no finding with this code.
-pub(crate) async fn reports_no<S>(agent: &Agent<MemoryKernel, S>, code: &str) {
+pub async fn reports_no<S>(agent: &Agent<MemoryKernel, S>, code: &str) {
     wait_for_code(agent, code, false).await;
 }
 

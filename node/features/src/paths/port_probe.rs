@@ -75,6 +75,7 @@ pub struct ProbeOrder {
     pub to: SocketAddr,
     /// Identifies the probes.
     pub nonce: u32,
+    /// The sizes of the probes, in bytes.
     pub sizes: Vec<u16>,
     /// Whether they may be fragmented, as VXLAN packets may.
     pub may_fragment: bool,

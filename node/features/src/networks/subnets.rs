@@ -156,8 +156,8 @@ fn overlap(one: &IpNet, other: &IpNet) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use gossip::record::NetworkRecord;
-    use node_state::host::allocation::{Ledger, fixtures};
+    use node_state::host::allocation::Ledger;
+    use node_state::host::projection::fixtures;
 
     use super::*;
 
@@ -215,10 +215,11 @@ mod tests {
         assert!(RANGES[1].contains(&subnet("shop", &none, &["10.0.0.0/8"])));
         assert_eq!(subnet("shop", &none, &["10.0.0.0/8", "100.64.0.0/10"]), DEFAULT_SUBNET, "none is free");
         assert_eq!(subnet(&NetworkId::random().to_string(), &none, &[]), DEFAULT_SUBNET);
-        let mut view = fixtures::TestRegion::of(&["a"]);
-        let record = NetworkRecord { subnet: shop, ..fixtures::network_record(1, 10) };
-        view.put_network("a", fixtures::PN, record);
-        assert_ne!(subnet("shop", &Ledger::from_view(&view.view).networks, &[]), shop, "subnet in use");
+        let mut view = fixtures::view(&[("a", gossip::Liveness::Alive, &[])]);
+        let mut host = view.hosts.values().next().unwrap().clone();
+        std::sync::Arc::make_mut(&mut host.records).networks.get_mut(&fixtures::pn()).unwrap().subnet = shop;
+        view.hosts.insert("a".parse().unwrap(), host);
+        assert_ne!(subnet("shop", &Ledger::from_view(&view).networks, &[]), shop, "subnet in use");
     }
 
     #[test]

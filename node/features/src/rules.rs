@@ -135,6 +135,7 @@ impl Rules {
         .await
     }
 
+    /// Adds the metrics of rules.
     pub fn sample(&self, samples: &mut Samples) {
         self.collector.sample(samples);
     }

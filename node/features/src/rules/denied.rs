@@ -28,7 +28,7 @@ const AGING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Report what your members in this network have denied, and whether you have left out any of it.
 #[derive(Serialize, Deserialize)]
-pub struct ReportDenied(pub(crate) NetworkId);
+pub struct ReportDenied(pub NetworkId);
 
 impl HostRequest for ReportDenied {
     const NAME: &'static [&'static str] = &["rules", "denied"];

@@ -145,7 +145,7 @@ where
     }
     let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));
 
-    let mut registry = Registry::new();
+    let mut registry = Registry::default();
     let (core, state_dir) = (handle.clone(), config.state_dir.clone());
     registry.findings.add(move |state, _| core_findings(&core, state, &state_dir));
     // Warnings are listed in the order of their sources, and these are the ones that users feel.

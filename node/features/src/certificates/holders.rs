@@ -11,6 +11,7 @@ use node_agent::AgentState;
 
 use super::statements::{HostCertificates, hosts_losing_trust};
 
+/// The certificates of this host and of those in its view.
 pub fn host_certificates(identity: &Identity, state: &AgentState) -> HostCertificates {
     let published = state.view.hosts.iter().filter_map(|(id, host)| Some((id.clone(), host.certificate()?)));
     let own = (identity.host.clone(), identity.certificate().chain[0].clone());
@@ -47,6 +48,7 @@ pub fn is_removed(state: &AgentState, host: &HostId) -> bool {
         || (items.removals.hosts.get(host).is_some() && !items.absent.contains_key(host))
 }
 
+/// The hosts that still depend on a retiring authority.
 pub fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCertificates) -> Vec<HostId> {
     let after = trust.without_retiring();
     if after.authorities() == trust.authorities() {

@@ -1,0 +1,23 @@
+//! What an agent does besides applying its state: one module for each feature, and their [`assembly`].
+//!
+//! A feature changes the host's state only through the event loop. It never calls the agent's API or a container runtime, so the
+//! simulation can run it.
+
+#[allow(missing_docs)]
+pub mod assembly;
+#[allow(missing_docs)]
+pub mod catalog;
+pub mod certificates;
+#[allow(missing_docs)]
+pub mod connections;
+#[allow(missing_docs)]
+pub mod diagnosis;
+#[allow(missing_docs)]
+pub mod forwards;
+pub mod members;
+pub mod networks;
+pub mod paths;
+#[allow(missing_docs)]
+pub mod region;
+pub mod rules;
+pub mod traffic;
