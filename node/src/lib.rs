@@ -4,9 +4,7 @@
 //! [`host`] turns both into the desired kernel state and DNS zones, and [`agent`] applies them. The features change
 //! the journal, on behalf of the API (`api`) and of container runtimes (`runtimes`).
 
-mod api;
 pub mod cli;
-mod client;
 pub mod daemon;
 mod runtimes;
 mod setup;

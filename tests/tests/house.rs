@@ -75,13 +75,13 @@ fn io_happens_only_in_the_files_that_may_do_it() {
     let rules: &[(&[&str], &[&str], &str)] = &[
         (&["gossip"], &["gossip/src/transport/quic", "gossip/src/replication/replica/codec.rs"], "UdpSocket"),
         (&["gossip", "node"], &["gossip/src/replication/replica"], "chitchat::"),
-        (&["node"], &["node/src/api.rs", "node/src/daemon/listeners.rs"], "TcpListener"),
+        (&["node"], &["node/api/src/lib.rs", "node/src/daemon/listeners.rs"], "TcpListener"),
         (
             &["node"],
             &[
-                "node/src/api.rs",
+                "node/api/src/lib.rs",
                 "node/features/src/catalog/docker_api.rs",
-                "node/src/client/http.rs",
+                "node/api/src/client/http.rs",
                 "node/src/runtimes/docker.rs",
                 "node/src/runtimes/orchestrators/kubernetes/containerd.rs",
             ],
@@ -90,7 +90,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
         (
             &["node"],
             &[
-                "node/src/api.rs",
+                "node/api/src/lib.rs",
                 "node/features/src/catalog/docker_api.rs",
                 "node/src/daemon/service.rs",
                 "node/src/runtimes/docker.rs",

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use node_api::client::Client;
+use node_api::client::http::segment;
 use node_features::catalog::report::CatalogRow;
 use node_state::error::Error;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::client::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(

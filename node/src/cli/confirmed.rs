@@ -2,9 +2,8 @@
 
 use std::process::ExitCode;
 
+use node_api::Confirmed;
 use node_state::text::count;
-
-use crate::api::Confirmed;
 
 /// `what`, followed by the number of hosts, and a line for each host that is missing.
 pub fn lines(what: &str, Confirmed { applied, missing }: &Confirmed) -> Vec<String> {

@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use gossip::id::{AppId, NetworkId, ProcessType};
 use gossip::port::Port;
+use node_api::client::{Client, block_on};
+use node_api::{NetworkRow, Status};
 use node_state::error::Error;
 use serde_json::json;
 
 use super::docker::DockerHost;
 use super::output::Output;
 use super::show::{self, DnsLsArgs};
-use crate::api::{NetworkRow, Status};
-use crate::client::{Client, block_on};
 use crate::runtimes::docker::engine::NETWORK;
 
 #[derive(Debug, Subcommand)]

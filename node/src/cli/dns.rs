@@ -3,13 +3,13 @@
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use node_api::Lookup;
+use node_api::client::Client;
+use node_api::client::http::segment;
 use node_state::error::Error;
 
 use super::output::Output;
 use super::show::{self, DnsLsArgs};
-use crate::api::Lookup;
-use crate::client::Client;
-use crate::client::http::segment;
 
 #[derive(Debug, Subcommand)]
 pub enum DnsCommand {

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use node_api::client::block_on;
 use node_features::members::attach::Netns;
 use node_state::config::DEFAULT_DOCKER_SOCKET;
 use node_state::error::Error;
 
-use crate::client::block_on;
 use crate::runtimes::docker::engine::{Container, Engine};
 use crate::runtimes::podman;
 

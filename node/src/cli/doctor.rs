@@ -13,6 +13,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::identity::Identity;
+use node_api::client::{Client, block_on};
+use node_api::{HostDiagnosis, Status};
 use node_features::certificates;
 use node_features::region::address;
 use node_state::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
@@ -24,8 +26,6 @@ use tokio::time::{Instant, timeout};
 use self::checks::{CheckResult, Health};
 use super::config::ConfigArgs;
 use super::output::{self, Output};
-use crate::api::{HostDiagnosis, Status};
-use crate::client::{Client, block_on};
 use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
 use crate::setup::firewall;
 

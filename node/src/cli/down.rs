@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use node_agent::store::gone;
+use node_api::client::block_on;
 use node_features::certificates::CA_KEY;
 use node_features::region::address;
 use node_state::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
@@ -14,7 +15,6 @@ use serde::Serialize;
 
 use super::output::{self, Output};
 use super::up::require_root;
-use crate::client::block_on;
 use crate::daemon::log::LogArgs;
 use crate::runtimes::disconnections;
 use crate::runtimes::removal::{Disconnected, NetworkRemoval};

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use node_api::client::Client;
+use node_api::client::http::segment;
+use node_api::{DrainRequest, DrainResponse, DrainedContainer, DrainsRequest};
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count as count_of;
 
 use super::confirmed;
 use super::docker::DockerHost;
 use super::output::{Output, note};
-use crate::api::{DrainRequest, DrainResponse, DrainedContainer, DrainsRequest};
-use crate::client::Client;
-use crate::client::http::segment;
 
 /// Enough for the longest timeout, the confirmations and the last answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);

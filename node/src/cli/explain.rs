@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
+use node_api::client::Client;
+use node_api::client::http::segment;
 use node_features::diagnosis::explain::{Explanation, PathEnd, Step, StepState};
 use node_state::error::Error;
 use node_state::host::projection::Readiness;
 
 use super::output::{Colour, Line, Output};
-use crate::client::Client;
-use crate::client::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, DomainName, IdOrName, NetworkId};
+use node_api::client::Client;
 use node_features::members::attach::Balance;
 use node_state::error::Error;
 use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
@@ -11,7 +12,6 @@ use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddres
 use super::forward::commands::{self, ForwardSubcommand};
 use super::forward::syntax::{ExposedTarget, ExposedTargets};
 use super::output::{Output, note};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 #[command(

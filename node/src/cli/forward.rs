@@ -18,13 +18,13 @@ use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_api::client::Client;
 use node_state::error::Error;
 use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 
 use self::commands::ForwardSubcommand;
 use self::syntax::{ForwardTarget, ListenOption};
 use super::output::{Output, note};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -9,13 +9,13 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use gossip::id::HostId;
 use gossip::stand_in::is_stand_in;
+use node_api::HostRow;
+use node_api::client::Client;
+use node_api::client::http::segment;
 use node_state::error::Error;
 use node_state::text::milliseconds;
 
 use super::output::Output;
-use crate::api::HostRow;
-use crate::client::Client;
-use crate::client::http::segment;
 use crate::setup::inspection::Inspection;
 
 #[derive(Debug, clap::Args)]

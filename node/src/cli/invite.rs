@@ -5,14 +5,14 @@ mod existing;
 use std::process::ExitCode;
 
 use gossip::id::{HostId, IdOrName, NetworkId};
+use node_api::client::Client;
+use node_api::{Invitation, InvitationRequest};
 use node_state::error::Error;
 use node_state::text::{count, duration};
 
 use self::existing::InviteCommand;
 use super::output::Output;
 use super::region::replace::Replacement;
-use crate::api::{Invitation, InvitationRequest};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 pub struct InviteArgs {

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_api::RequestLog;
+use node_api::client::Client;
 use node_features::traffic::{Edge, LoggedRequest, TrafficMap};
 use node_state::error::Error;
 use node_state::text::{count, milliseconds, printable, rate};
@@ -13,8 +15,6 @@ use time::OffsetDateTime;
 use super::output::{self, Output, columns, note};
 use super::show::local_offset;
 use super::top::{in_place, size};
-use crate::api::RequestLog;
-use crate::client::Client;
 
 const MAP_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_millis(250);

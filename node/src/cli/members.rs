@@ -9,13 +9,13 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
 use gossip::port::Port;
+use node_api::client::{Client, container_path, member_path};
 use node_features::members::attach::{AttachOptions, AttachResponse, Balance, Netns, app_of_container};
 use node_state::error::Error;
 
 use super::docker::{DockerHost, FoundContainer, podman_netns};
 use super::network::Switch;
 use super::output::{Output, note};
-use crate::client::{Client, container_path, member_path};
 
 #[derive(Debug, Args)]
 pub struct AttachArgs {

@@ -5,6 +5,10 @@ use std::process::ExitCode;
 use clap::{Subcommand, ValueEnum};
 use gossip::id::{IdOrName, IfnamePrefix, NetworkId};
 use ipnet::Ipv4Net;
+use node_api::client::Client;
+use node_api::{
+    ChangedRules, NetworkCheck, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings,
+};
 use node_state::error::Error;
 use node_state::host::allocation;
 use node_state::host::policy::RuleMode;
@@ -12,10 +16,6 @@ use node_state::text::some_names;
 
 use super::output::{Output, note};
 use super::{confirmed, rules};
-use crate::api::{
-    ChangedRules, NetworkCheck, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings,
-};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 pub struct NetworkArgs {

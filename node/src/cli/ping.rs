@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use node_api::PingReply;
+use node_api::client::Client;
+use node_api::client::http::segment;
 use node_features::diagnosis::explain::PingResult;
 use node_state::error::Error;
 use serde::Serialize;
 
 use super::output::Output;
-use crate::api::PingReply;
-use crate::client::Client;
-use crate::client::http::segment;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -14,13 +14,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
 use gossip::trust::certificate::{HostCertificate, from_pem_file};
+use node_api::client::Client;
 use node_features::certificates;
 use node_features::certificates::ca_files;
 use node_state::error::Error;
 use serde::Serialize;
 
 use super::output::Output;
-use crate::client::Client;
 
 /// How long a host's certificate is valid by default. Longer than the 90 days of certificates that agents issue,
 /// because a region without an issuer cannot renew it.

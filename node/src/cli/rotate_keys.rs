@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use clap::builder::NonEmptyStringValueParser;
 use gossip::id::IdOrName;
+use node_api::client::Client;
+use node_api::{KeyRow, RotateKeysRequest};
 use node_state::error::{Error, ErrorKind};
 
 use super::output::Output;
-use crate::api::{KeyRow, RotateKeysRequest};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 #[command(

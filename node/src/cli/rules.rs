@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_api::client::Client;
+use node_api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
 use node_features::rules::observed::{self, Suggestion, Suggestions};
 use node_features::rules::range_offers::RangeOffer;
 use node_features::traffic::TrafficMap;
@@ -16,8 +18,6 @@ use node_state::text::{count, duration};
 
 use super::confirmed;
 use super::output::{self, Output, note};
-use crate::api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 #[command(

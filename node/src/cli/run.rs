@@ -10,6 +10,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use node_api::client::{Client, block_on, member_path};
 use node_features::members::attach::{Netns, ResolvConf};
 use node_state::error::Error;
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
@@ -21,7 +22,6 @@ use uuid::Uuid;
 use super::docker::FoundContainer;
 use super::members::{What, call};
 use super::output;
-use crate::client::{Client, block_on, member_path};
 
 #[derive(Debug, clap::Args)]
 // Default to the process type `run`, so that a one-off command does not receive requests meant for its app.

@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use clap::Args;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use gossip::record::MemberState;
+use node_api::client::Client;
+use node_api::{HostFindings, MemberRow, NameRow, Status};
 use node_state::error::Error;
 use node_state::finding::Severity;
 use node_state::host::projection::Readiness;
@@ -15,8 +17,6 @@ use time::UtcOffset;
 
 use super::network::addresses as addresses_of;
 use super::output::{self, Output};
-use crate::api::{HostFindings, MemberRow, NameRow, Status};
-use crate::client::Client;
 
 #[derive(Debug, Args)]
 pub struct PsArgs {

@@ -7,14 +7,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{HostId, IdOrName, MemberId};
+use node_api::client::Client;
+use node_api::{MemberTraffic, TrafficCounters};
 use node_state::error::Error;
 use node_state::text::{count, duration, member_name, rate};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::output::{self, Output, columns};
-use crate::api::{MemberTraffic, TrafficCounters};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 #[command(

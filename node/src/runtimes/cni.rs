@@ -16,6 +16,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::{AppId, IdOrName, NetworkId, ProcessType};
+use node_api::client::{Client, member_path};
+use node_api::{MemberRow, Status};
 use node_features::members::attach::{AttachOptions, AttachResponse, Balance, Netns};
 use node_state::error::{Error, ErrorKind};
 use serde_json::{Value, json};
@@ -25,8 +27,6 @@ use self::input::{Attachment, KEYS, NetworkConfig};
 use super::hints::Caller;
 use super::orchestrators::cni_lists::VERSIONS;
 use super::{spelling, warn};
-use crate::api::{MemberRow, Status};
-use crate::client::{Client, member_path};
 
 /// What release 0.1.0 put before the container ID to name an attachment.
 const OLD_PREFIX: &str = "cni-";

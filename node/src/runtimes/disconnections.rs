@@ -10,6 +10,7 @@ use std::{fs, io};
 use gossip::id::{IdOrName, NetworkId};
 use gossip::trust::certificate::{CertificateHash, all_from_pem_file};
 use node_agent::store::{create_directory, gone, sync_name, write_whole};
+use node_api::ApiState;
 use node_state::config::Config;
 use node_state::error::{Error, ErrorKind};
 use node_state::finding::Finding;
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::docker::engine::{EndpointSettings, Engine};
-use crate::api::ApiState;
 
 /// A younger file may belong to a container that `warren down` is about to disconnect.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
@@ -75,7 +75,7 @@ impl Disconnection {
     }
 
     fn path(&self, config: &Config) -> PathBuf {
-        let network = crate::client::http::segment(&self.network);
+        let network = node_api::client::http::segment(&self.network);
         directory(&config.state_dir).join(format!("{:.12}-{network}.json", self.container_id))
     }
 

@@ -26,6 +26,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
+use node_api::{self as api, ApiState};
 use node_features::connections::{Limit, serve};
 use node_state::error::Error;
 use serde::de::DeserializeOwned;
@@ -34,7 +35,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::api::{self, ApiState};
 use driver::CreatedEndpoint;
 use engine::Engine;
 use requester::Requesters;

@@ -9,13 +9,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, NetworkId};
+use node_api::client::{Client, container_path, member_path};
 use node_features::members::attach::{AttachOptions, Netns, app_of_container};
 use node_state::error::Error;
 use serde::Deserialize;
 
 use super::hints::Caller;
 use super::spelling;
-use crate::client::{Client, container_path, member_path};
 
 /// The hook's arguments.
 #[derive(Debug, clap::Args)]

@@ -13,6 +13,8 @@ use std::process::ExitCode;
 
 use gossip::id::{AppId, IdOrName, Name, NetworkId, ProcessType};
 use netplumb::netlink::default_address;
+use node_api::MemberRow;
+use node_api::client::{Client, container_path};
 use node_features::members::attach::NEEDS_BRIDGE;
 use node_features::members::attach::{AttachOptions, AttachResponse, Netns};
 use node_state::error::Error;
@@ -22,8 +24,6 @@ use serde_json::{Map, Value, json};
 use self::request::{PodmanNetwork, SetupRequest};
 use super::hints::Caller;
 use super::{podman, warn};
-use crate::api::MemberRow;
-use crate::client::{Client, container_path};
 
 /// The directory in which netavark looks for plugins.
 const DIRECTORY: &str = "netavark";

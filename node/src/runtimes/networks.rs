@@ -12,6 +12,7 @@ use std::time::Duration;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use ipnet::Ipv4Net;
 use node_agent::{AgentState, Findings, Handle};
+use node_api::RuntimeNetworks;
 use node_features::networks::check_network_name;
 use node_features::networks::records::remove_if_unused;
 use node_state::config::Config;
@@ -24,7 +25,6 @@ use tokio::time::Instant;
 
 use super::docker::engine::{Engine, NETWORK, Network};
 use super::podman;
-use crate::api::RuntimeNetworks;
 
 /// The label of networks that an agent has created. Its value is the private network's id.
 const OWN_LABEL: &str = "warren.id";

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use gossip::id::NetworkId;
 use node_agent::FindingSlot;
+use node_api::ApiState;
 use node_features::members::listeners::reports_start_and_stop;
 use node_state::error::{Error, ErrorKind};
 use node_state::finding::{Finding, Impact};
@@ -26,7 +27,6 @@ use super::docker::engine::{Container, Engine, RuntimeEvent};
 use super::hints::Caller;
 use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
-use crate::api::ApiState;
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
 use sharing::{LabelSharing, label_hash};

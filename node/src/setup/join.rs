@@ -10,6 +10,7 @@ use gossip::quic::join::wait_for_caller;
 use gossip::trust::certificate::all_from_pem_file;
 use gossip::{Identity, Limit};
 use node_agent::store::{forget_region, gone};
+use node_api::client::block_on;
 use node_features::certificates;
 use node_features::region::address;
 use node_state::config::{Config, DEFAULT_VXLAN_PORT};
@@ -25,7 +26,6 @@ use super::progress::Progress;
 use super::routes::{self, Obstacle};
 use super::systemd;
 use super::via::Via;
-use crate::client::block_on;
 
 /// Reads a token, from standard input if the text is `-`.
 ///

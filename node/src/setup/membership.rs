@@ -9,6 +9,8 @@ use gossip::KnownHost;
 use gossip::id::HostId;
 use gossip::record::MemberState;
 use node_agent::store::{DirStore, Store as _, known_hosts, lock_directory};
+use node_api::client::Client;
+use node_api::{HostDiagnosis, ResetRequest, ResetResponse, Status};
 use node_state::config::Config;
 use node_state::error::Error;
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,8 +18,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::pause;
 use super::progress::Progress;
 use super::systemd;
-use crate::api::{HostDiagnosis, ResetRequest, ResetResponse, Status};
-use crate::client::Client;
 
 /// How long an agent may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use node_api::client::block_on;
 use node_features::region::address;
 use node_state::config::{Config, DEFAULT_PATH, NamespaceGrant};
 use node_state::error::Error;
@@ -12,7 +13,6 @@ use node_state::text::placement_names::IN_NAMESPACE;
 use super::config_document::ConfigDocument;
 use super::files::InstalledFiles;
 use super::program;
-use crate::client::block_on;
 use crate::runtimes::orchestrators::kubernetes::containerd::{self, CniDirectories};
 use crate::runtimes::orchestrators::kubernetes::{self, chain};
 use crate::runtimes::orchestrators::{cni_lists, nomad};

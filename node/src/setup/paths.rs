@@ -3,14 +3,14 @@
 use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::record::UNDERLAY_MTUS;
+use node_api::client::Client;
+use node_api::{HostDiagnosis, HostRow, RemoteHost};
 use node_features::paths::fault::{PathEvidence, PathFault};
 use node_features::paths::report::PathDetail;
 use node_state::config::Config;
 use node_state::error::Error;
 
 use super::progress::Progress;
-use crate::api::{HostDiagnosis, HostRow, RemoteHost};
-use crate::client::Client;
 
 /// The state of the paths to the live hosts.
 pub enum PathCheckResult {

@@ -9,6 +9,7 @@ use netplumb::plan::Prune;
 use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 use node_agent::store::{self, DirStore, Store as _, gone, sync_name};
+use node_api::client::block_on;
 use node_features::certificates::{CA_KEY, NEXT_CA_KEY};
 use node_features::forwards::status::{end_all, remove_sockets};
 use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
@@ -16,7 +17,6 @@ use node_state::error::Error;
 use node_state::host::model::ItemId;
 use node_state::host::projection;
 
-use crate::client::block_on;
 use crate::daemon::log::LogArgs;
 use crate::daemon::{engine, group};
 

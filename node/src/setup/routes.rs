@@ -8,10 +8,9 @@ use gossip::invitation::{JoinRoute, Remoteness, Token};
 use gossip::quic::{NarrowLine, narrow_line};
 use gossip::stand_in::is_private;
 use netplumb::netlink::{delivery_error, host_addresses, host_routes, is_reachable, source_address};
+use node_api::client::block_on;
 use node_state::config::Config;
 use node_state::error::{Error, ErrorCode};
-
-use crate::client::block_on;
 
 /// How long to wait for an ICMP error. The kernel gives up on a silent neighbour after 3 s.
 const ICMP_TIMEOUT: Duration = Duration::from_secs(4);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gossip::invitation::Token;
 use node_agent::store::{known_hosts, save_displaced_seeds};
+use node_api::client::block_on;
 use node_features::certificates;
 use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
@@ -13,7 +14,6 @@ use node_state::text::allow_udp;
 
 use super::choices::Choices;
 use super::config_document::ConfigDocument;
-use crate::client::block_on;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use gossip::trust::certificate::Validity;
+use node_api::{HostDiagnosis, RemoteHost, Status};
 use node_features::certificates;
 use node_features::diagnosis::explain::PingResult;
 use node_features::paths::fault::PathFault;
@@ -14,7 +15,6 @@ use node_state::finding::{Finding, Severity};
 use node_state::text::duration;
 use serde::Serialize;
 
-use crate::api::{HostDiagnosis, RemoteHost, Status};
 use crate::daemon::ports::PortOwner;
 use crate::setup::firewall::Blockage;
 

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use node_agent::store::write_whole;
+use node_api::client::Client;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::text::without_secrets;
 use serde_json::{Value, json};
 
 use super::checks::CheckResult;
-use crate::client::Client;
 use crate::setup::{delivery, systemd};
 
 /// The parts of the API that the report quotes.

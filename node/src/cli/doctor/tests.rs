@@ -1,8 +1,8 @@
 use gossip::trust::certificate::Validity;
+use node_api::{HostDiagnosis, RemoteHost};
 use node_features::diagnosis::explain::PingResult;
 
 use super::checks::*;
-use crate::api::{HostDiagnosis, RemoteHost};
 use crate::daemon::ports::{PortOwner, sockets};
 
 #[test]

@@ -7,6 +7,8 @@ use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use ipnet::IpNet;
 use netplumb::tables::STABLE_RANGE;
+use node_api::client::Client;
+use node_api::{MemberRow, NetworkDetail, NetworkRow};
 use node_features::catalog::exposed::check_labels;
 use node_features::forwards::guards::{check_outside_address, check_outside_socket};
 use node_state::error::Error;
@@ -14,9 +16,6 @@ use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddres
 use node_state::host::policy::RuleMode;
 use node_state::host::projection::ula;
 use node_state::text::some_names;
-
-use crate::api::{MemberRow, NetworkDetail, NetworkRow};
-use crate::client::Client;
 
 pub(super) const PORTS_MAX: usize = 64;
 

@@ -4,6 +4,9 @@ use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
+use node_api::NetworkDetail;
+use node_api::client::Client;
+use node_api::client::http::segment;
 use node_features::forwards::{ForwardRow, StartedForward};
 use node_state::error::Error;
 use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddress};
@@ -15,10 +18,7 @@ use super::checks::check_form;
 use super::process::{ForwardProcess, StartReason};
 use super::ssh_session::is_broken_pipe;
 use super::syntax::{first_port, is_first_port_udp};
-use crate::api::NetworkDetail;
 use crate::cli::output::{self, Output, note};
-use crate::client::Client;
-use crate::client::http::segment;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ForwardSubcommand {

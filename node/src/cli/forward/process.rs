@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use netplumb::engine::privileges::{become_unprivileged, raise_fd_limit};
 use netplumb::netns;
+use node_api::client::{Client, block_on, member_path};
 use node_features::forwards::StartedForward;
 use node_features::forwards::relay::dialer::Dialer;
 use node_features::forwards::relay::faults::RecentFaults;
@@ -30,7 +31,6 @@ use super::checks;
 use super::ssh_session::SshSession;
 use crate::cli::output::note;
 use crate::cli::run::unshare;
-use crate::client::{Client, block_on, member_path};
 use crate::daemon::group::group_id;
 
 /// How often the process writes a changed status, and checks whether it has to end.

@@ -8,17 +8,17 @@ use std::path::PathBuf;
 
 use gossip::Limit;
 use gossip::id::HostId;
+use node_api::RegionDetail;
+use node_api::client::Client;
 use node_state::error::{Error, ErrorKind};
 use serde_json::Value;
 
 use self::addition::Addition;
 use self::checks::MachineRole;
 use super::firewalls::{self, FirewallSide};
-use crate::api::RegionDetail;
 use crate::cli::invite::LimitArgs;
 use crate::cli::output::{self, Output};
 use crate::cli::region::replace;
-use crate::client::Client;
 use crate::setup::delivery::{Delivery, LocalBinary, failure};
 use crate::setup::firewall::Access;
 use crate::setup::ssh::{self, Shell, SshTarget, quote};

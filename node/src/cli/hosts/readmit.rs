@@ -4,14 +4,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use gossip::id::HostId;
+use node_api::client::Client;
+use node_api::client::http::segment;
+use node_api::{HostRow, Readmission, RegionDetail};
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
 use serde::Serialize;
 
-use crate::api::{HostRow, Readmission, RegionDetail};
 use crate::cli::output::{self, Output};
-use crate::client::Client;
-use crate::client::http::segment;
 use crate::setup::pause;
 use crate::setup::progress::Progress;
 

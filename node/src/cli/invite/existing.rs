@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use gossip::invitation::Token;
+use node_api::client::Client;
 use node_features::certificates::invitations::{
     InvitationList, InvitationRow, InvitationState, invitation_id,
 };
@@ -10,7 +11,6 @@ use node_state::error::Error;
 use node_state::text::{count, duration, some_names};
 
 use crate::cli::output::{self, Output, note};
-use crate::client::Client;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum InviteCommand {

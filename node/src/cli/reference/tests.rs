@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use node_api as api;
 use node_state::config;
 use node_state::metrics;
 
-use crate::api;
 use crate::cli;
 
 const NOTE: &str = "<!-- `make reference` writes this page from the code. -->\n\n";

@@ -12,6 +12,8 @@ use gossip::id::HostId;
 use gossip::trust::Trust;
 use gossip::trust::key::SigningKey;
 use node_agent::store::sync_name;
+use node_api::client::Client;
+use node_api::{RegionDetail, Status};
 use node_features::certificates::ca_files::{CA_LIFETIME, key_at, valid_for};
 use node_features::certificates::statements::{add_issuer, drop_retiring, retire_issuer, start_rotation};
 use node_features::certificates::{self, CA_KEY, NEXT_CA_KEY};
@@ -20,9 +22,7 @@ use node_state::text::count;
 use serde::Serialize;
 
 use super::signing::{SigningArgs, publish};
-use crate::api::{RegionDetail, Status};
 use crate::cli::output::{self, Output};
-use crate::client::Client;
 use crate::setup::pause;
 use crate::setup::progress::Progress;
 

@@ -1,16 +1,16 @@
 //! The option `--replace` of `warren hosts add` and `warren invite`: makes way for the successor of a lost host.
 
 use gossip::id::HostId;
+use node_api::client::Client;
+use node_api::client::http::segment;
+use node_api::{HostRow, RegionDetail};
 use node_features::certificates::ca_files::{CA_LIFETIME, valid_for};
 use node_features::certificates::statements::{add_issuer, hosts_losing_trust, revoke};
 use node_state::error::Error;
 
 use super::authorities;
 use super::signing::{SigningArgs, publish};
-use crate::api::{HostRow, RegionDetail};
 use crate::cli::output;
-use crate::client::Client;
-use crate::client::http::segment;
 use crate::setup::pending::PendingStep;
 
 /// What the user has asked for.

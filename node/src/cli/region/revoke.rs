@@ -4,16 +4,16 @@ use std::process::ExitCode;
 
 use gossip::id::HostId;
 use gossip::trust::key::VerifyingKey;
+use node_api::client::Client;
+use node_api::{ConfirmedRevocation, RegionDetail, RevokedKey};
 use node_features::certificates::invitations::{InvitationList, InvitationState};
 use node_features::certificates::statements::{hosts_losing_trust, revoke};
 use node_state::error::{Error, ErrorKind};
 use serde::Serialize;
 
 use super::signing;
-use crate::api::{ConfirmedRevocation, RegionDetail, RevokedKey};
 use crate::cli::confirmed;
 use crate::cli::output::{self, Output};
-use crate::client::Client;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
+use node_api::RegionDetail;
+use node_api::client::Client;
 use node_state::error::Error;
 use node_state::host::rfc3339;
 use time::UtcOffset;
 
-use crate::api::RegionDetail;
 use crate::cli::output::{Output, columns};
-use crate::client::Client;
 
 pub fn run(client: &Client, out: &Output) -> Result<ExitCode, Error> {
     let region: RegionDetail = client.get("/v1/region")?;

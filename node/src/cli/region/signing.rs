@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use gossip::trust::authority::Authority;
 use gossip::trust::key::SigningKey;
 use gossip::trust::{Statements, Trust};
+use node_api::client::Client;
+use node_api::{RegionDetail, SignedStatements};
 use node_features::certificates;
 use node_state::error::Error;
-
-use crate::api::{RegionDetail, SignedStatements};
-use crate::client::Client;
 
 /// Maximum number of revocations per request.
 const BATCH: usize = 100;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use node_api::NetworkDetail;
+use node_api::client::{Client, block_on};
 use node_features::certificates;
 use node_state::config::Config;
 use node_state::error::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 
-use crate::api::NetworkDetail;
 use crate::cli::output;
-use crate::client::{Client, block_on};
 use crate::runtimes::disconnections::{Disconnection, region_cas};
 use crate::runtimes::docker::engine::Engine;
 

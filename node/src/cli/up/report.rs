@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::stand_in::is_private;
+use node_api::client::Client;
+use node_api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use node_features::certificates::CA_KEY;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::{Error, ErrorKind};
@@ -14,10 +16,8 @@ use node_state::text::count;
 use serde::Serialize;
 
 use super::reconnect::reconnect_all;
-use crate::api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
-use crate::client::Client;
 use crate::daemon::service;
 
 use crate::setup::config_document::ConfigDocument;

@@ -7,8 +7,7 @@ use std::{fs, io};
 
 use blake2::{Blake2s256, Digest as _};
 use gossip::id::{IdOrName, NetworkId};
-
-use crate::api::ApiState;
+use node_api::ApiState;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

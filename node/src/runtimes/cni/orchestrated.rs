@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gossip::id::{IdOrName, NetworkId};
+use node_api::client::{block_on, container_path, member_path};
 use node_features::members::attach::AttachOptions;
 use node_state::config::Nomad;
 use node_state::error::Error;
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::input::{Orchestrator, OrchestratorKeys};
 use super::{BAD_CONFIG, BAD_ENVIRONMENT, CniError, Invocation, MemberOptions, names};
-use crate::client::{block_on, container_path, member_path};
 use crate::runtimes::orchestrators::kubernetes::{self, pod};
 use crate::runtimes::orchestrators::nomad::outside::OutsideLink;
 use crate::runtimes::orchestrators::sandbox;

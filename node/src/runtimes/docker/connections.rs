@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use http_body_util::BodyExt as _;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Response};
+use node_api::client::http::{HttpConnection, RequestError};
 use node_state::config::DEFAULT_DOCKER_SOCKET;
 use parking_lot::Mutex;
-
-use crate::client::http::{HttpConnection, RequestError};
 
 /// The newest version of Docker's API whose responses warren was written for: that of Docker 29.0.
 const VERSION_MAX: (u32, u32) = (1, 52);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use http_body_util::BodyExt as _;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, StatusCode};
+use node_api::client::http::{self, segment};
 use node_state::error::{Error, ErrorKind};
 use node_state::host::model::RuntimeLabels;
 use serde::de::DeserializeOwned;
@@ -16,7 +17,6 @@ use serde_json::json;
 use super::connections::Connections;
 use super::labels;
 pub use super::objects::{Container, ContainerConfig, EndpointSettings, Listed, Network};
-use crate::client::http::{self, segment};
 
 /// The Docker network option that holds the private network's name or id.
 pub const NETWORK: &str = "network";

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use node_api::ApiState;
 use node_state::error::{Error, ErrorKind};
 
 use super::engine::{Engine, NETWORK};
-use crate::api::ApiState;
 
 /// The pause between two checks, and the time limit of each. Both together are shorter than a reservation.
 const INTERVAL: Duration = Duration::from_secs(10);

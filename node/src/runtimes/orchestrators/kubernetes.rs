@@ -10,6 +10,8 @@ mod services;
 
 use std::path::Path;
 
+use node_api::ApiState;
+use node_api::client::http::segment;
 use node_state::host::model::PlacementId;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -18,8 +20,6 @@ use self::pod::Pod;
 use self::pods::PodList;
 use super::http::{self, TIMEOUT, within};
 use super::placements::{self, PlacementReport};
-use crate::api::ApiState;
-use crate::client::http::segment;
 
 /// Never returns.
 pub async fn follow(api: ApiState) {

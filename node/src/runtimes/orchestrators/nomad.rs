@@ -9,6 +9,7 @@ mod reload;
 
 use std::time::Duration;
 
+use node_api::ApiState;
 use node_state::config::Nomad;
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::PlacementId;
@@ -18,7 +19,6 @@ use tokio::time::sleep;
 pub use self::modes::remove_stamp;
 use super::http::{ApiAccess, ApiConnection, read_text};
 use super::placements::{self, PlacementReport};
-use crate::api::ApiState;
 
 const RULES_INTERVAL: Duration = Duration::from_secs(15);
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use gossip::id::MemberId;
 use node_agent::{AgentState, Handle, TICK};
+use node_api::ApiState;
 use node_features::members::claim_ordinal;
 use node_state::host::model::{Entry, Journal, PlacementId};
 use tokio::sync::watch;
@@ -18,7 +19,6 @@ use self::findings::LastingFindings;
 pub(super) use self::report::{Placement, PlacementReport, PlacementState};
 use self::tracker::PlacementTracker;
 use super::sandbox;
-use crate::api::ApiState;
 
 /// Follows the reports for the members whose placement `is_own`. Never returns.
 pub(super) async fn follow(

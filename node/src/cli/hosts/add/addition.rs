@@ -7,16 +7,16 @@ use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::Token;
 use gossip::trust::certificate::HostCertificate;
+use node_api::client::Client;
+use node_api::{Invitation, InvitationRequest, RegionDetail};
 use node_state::config::GOSSIP_PORT;
 use node_state::error::{Error, ErrorCode};
 
 use super::AddArgs;
-use crate::api::{Invitation, InvitationRequest, RegionDetail};
 use crate::cli::hosts::firewalls::{self, FirewallSide};
 use crate::cli::output::{self, Output};
 use crate::cli::region::replace::{self, Replacement};
 use crate::cli::up::IN_FOREGROUND;
-use crate::client::Client;
 use crate::setup::delivery::{Delivery, UP_WITHOUT_SYSTEMD, inspect};
 use crate::setup::firewall::HostPort;
 use crate::setup::pause;

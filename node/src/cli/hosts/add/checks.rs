@@ -7,14 +7,14 @@ use gossip::id::{HostId, IdOrName};
 use gossip::record::MemberState;
 use gossip::trust::certificate::CertificateHash;
 use node_agent::store::remember_limit;
+use node_api::client::Client;
+use node_api::{MemberRow, NetworkDetail, RegionDetail};
 use node_features::certificates::limits;
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
 
 use super::AddArgs;
-use crate::api::{MemberRow, NetworkDetail, RegionDetail};
 use crate::cli::output;
-use crate::client::Client;
 use crate::setup::inspection::Inspection;
 
 /// What the machine is to this region.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use node_api::ApiState;
 use node_state::config::{Config, Kubernetes};
 use node_state::finding::{Finding, Impact};
 use serde_json::json;
@@ -11,7 +12,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::containerd::{self, CniDirectories};
-use crate::api::ApiState;
 use crate::runtimes::orchestrators::cni_lists::{self, PluginList, VERSIONS};
 
 /// Where k3s and other clusters have their list.

@@ -8,6 +8,8 @@ use anyhow::{Context as _, ensure};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use node_agent::TICK;
+use node_api::ApiState;
+use node_api::client::http::segment;
 use node_state::config::Kubernetes;
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::PlacementId;
@@ -17,8 +19,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::kubeconfig;
 use super::pod::{Pod, PodMetadata};
-use crate::api::ApiState;
-use crate::client::http::segment;
 use crate::runtimes::orchestrators::http::{ApiConnection, ApiRefusal, BYTES_MAX, TIMEOUT, or_empty, within};
 use crate::runtimes::orchestrators::placements::PlacementReport;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use node_agent::AgentState;
+use node_api::ApiState;
 use node_features::networks::subnets::is_assigned_from;
 use node_state::config::Config;
 use node_state::finding::Finding;
@@ -17,7 +18,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::kubeconfig;
-use crate::api::ApiState;
 use crate::runtimes::orchestrators::http::or_empty;
 
 /// A node may not read the cluster's range, so it takes the surroundings of each address. The API server chooses addresses at

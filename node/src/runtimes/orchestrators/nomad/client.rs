@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use node_api::ApiState;
 use node_state::config::{Config, Nomad};
 use node_state::finding::Finding;
 use node_state::host::model::PlacementId;
@@ -14,7 +15,6 @@ use tokio::time::{sleep, timeout};
 
 use super::allocation::{NomadAllocation, NomadChecks};
 use super::{attached, connect, is_running, modes};
-use crate::api::ApiState;
 use crate::runtimes::orchestrators::http::{ApiConnection, TIMEOUT, json, within};
 use crate::runtimes::orchestrators::placements::PlacementReport;
 

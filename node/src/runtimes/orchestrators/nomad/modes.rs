@@ -6,6 +6,7 @@ use std::{fs, io};
 use blake2::{Blake2s256, Digest as _};
 use node_agent::TICK;
 use node_agent::store::write_whole;
+use node_api::ApiState;
 use node_state::config::{Config, Nomad};
 use node_state::finding::Finding;
 use node_state::text::shell_word;
@@ -15,7 +16,6 @@ use tokio::time::sleep;
 
 use super::outside;
 use super::reload::{NomadReloads, load_marker};
-use crate::api::ApiState;
 use crate::runtimes::networks::{NETWORKS_MAX, WantedNetworks, wrong_network};
 use crate::runtimes::orchestrators::cni_lists::{self, PluginList};
 

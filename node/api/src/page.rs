@@ -33,7 +33,7 @@ use super::input::Query;
 use super::v1::map::network_map;
 use super::v1::status::status_of;
 use super::v1::{diagnose, find};
-use crate::api::problem::Rejection;
+use crate::problem::Rejection;
 use scene::Scene;
 
 /// How long a network's map is cached for all viewers.

@@ -18,9 +18,9 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
-use crate::api::input::Query;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::Query;
+use crate::problem::Rejection;
 
 /// The state of an agent and its region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -16,8 +16,8 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::problem::Rejection;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many hosts are asked at a time.

@@ -15,9 +15,9 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
-use crate::api::input::{Path, Query};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Path, Query};
+use crate::problem::Rejection;
 
 /// A host of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

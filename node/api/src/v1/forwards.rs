@@ -9,9 +9,9 @@ use node_state::host::model::Forward;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::ApiState;
-use crate::api::input::{Body, Path};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Body, Path};
+use crate::problem::Rejection;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct ForwardPath {

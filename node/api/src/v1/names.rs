@@ -10,9 +10,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::lookup::{self, Lookup};
-use crate::api::ApiState;
-use crate::api::input::Query;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::Query;
+use crate::problem::Rejection;
 
 /// A private name with its addresses.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

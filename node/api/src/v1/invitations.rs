@@ -19,9 +19,9 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
-use crate::api::input::{Body, Path};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Body, Path};
+use crate::problem::Rejection;
 
 /// How long a new host is called at most.
 const CALL_MAX: Duration = Duration::from_secs(3600);

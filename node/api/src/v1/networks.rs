@@ -21,9 +21,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::NetworkClaims;
-use crate::api::ApiState;
-use crate::api::input::{Body, Path};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Body, Path};
+use crate::problem::Rejection;
 
 /// A network of the region.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -16,7 +16,7 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
+use crate::ApiState;
 
 /// How long WireGuard uses a session (REJECT_AFTER_TIME).
 const SESSION: Duration = Duration::from_secs(180);

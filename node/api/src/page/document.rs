@@ -12,8 +12,8 @@ use node_state::text::{count, size};
 use super::markup::{Tone, escape, prose, section};
 use super::network;
 use super::scene::{Scene, members, network_name};
-use crate::api::v1::status::Status;
 use crate::client::http::segment;
+use crate::v1::status::Status;
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");

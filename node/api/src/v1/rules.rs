@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use super::confirmed::Confirmed;
 use super::map;
 use super::networks::NetworkPath;
-use crate::api::ApiState;
-use crate::api::input::{Body, Path};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Body, Path};
+use crate::problem::Rejection;
 
 /// The rules of a network.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

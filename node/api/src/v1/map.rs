@@ -25,10 +25,10 @@ use schemars::JsonSchema;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::problem::Rejection;
 
-use crate::api::input::Query;
+use crate::input::Query;
 
 /// Time limit for a host to read its traffic counters twice, a second apart. A reading covers every peer of every
 /// member, so it can take seconds when the host is overloaded, which is when the map is needed most.

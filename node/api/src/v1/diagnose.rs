@@ -35,9 +35,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::find;
-use crate::api::ApiState;
-use crate::api::input::Query;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::Query;
+use crate::problem::Rejection;
 
 /// How long a host may take to report its state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -17,9 +17,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::confirmed::Confirmed;
-use crate::api::ApiState;
-use crate::api::input::Body;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::Body;
+use crate::problem::Rejection;
 
 /// A region's certificates and revocations, as seen by the responding agent.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::confirmed::Confirmed;
 use super::find;
-use crate::api::ApiState;
-use crate::api::input::{Body, Path};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Body, Path};
+use crate::problem::Rejection;
 
 /// With the time for confirmations and last answers, a drain stays within the time for which `warren drain` waits.
 const TIMEOUT_MAX: Duration = Duration::from_secs(45);

@@ -9,9 +9,9 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiState;
-use crate::api::input::Body;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::Body;
+use crate::problem::Rejection;
 
 /// Confirms which host to reset.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

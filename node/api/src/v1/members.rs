@@ -23,9 +23,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::api::ApiState;
-use crate::api::input::{Body, Path, Query};
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::{Body, Path, Query};
+use crate::problem::Rejection;
 
 /// A member of a network: an attached container.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -8,9 +8,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::find::find;
-use crate::api::ApiState;
-use crate::api::input::Query;
-use crate::api::problem::Rejection;
+use crate::ApiState;
+use crate::input::Query;
+use crate::problem::Rejection;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct CatalogQuery {

@@ -156,7 +156,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::api::describe;
+    use crate::describe;
 
     #[test]
     fn every_operation_is_documented() {

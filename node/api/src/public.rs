@@ -18,7 +18,7 @@ use node_state::text::printable;
 
 use super::ApiState;
 use super::problem::misdirected;
-use crate::api::problem::Rejection;
+use crate::problem::Rejection;
 
 /// The media type of OpenMetrics.
 pub(super) const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

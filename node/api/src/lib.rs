@@ -1,6 +1,12 @@
 //! The agent's API: HTTP and JSON on a Unix socket. Metrics, health and the status page are also served on TCP,
 //! read-only.
+//!
+//! Its handlers translate between HTTP and the features, and never change the kernel or the journal themselves. [`client`] is
+//! the other end, for commands and plugins.
 
+#![allow(missing_docs)]
+
+pub mod client;
 mod connections;
 mod input;
 mod metrics;
