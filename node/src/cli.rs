@@ -42,11 +42,10 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use node_api as api;
 use node_api::client::Client;
+use node_runtimes::{cni, hook, netavark};
 use node_state::config::DEFAULT_SOCKET;
 use node_state::error::Error;
 use node_state::text::quotable;
-
-use crate::runtimes::{cni, hook, netavark};
 
 /// Private networks for containers, without a controller.
 #[derive(Debug, Parser)]

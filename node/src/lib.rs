@@ -6,7 +6,6 @@
 
 pub mod cli;
 pub mod daemon;
-mod runtimes;
 mod setup;
 
 pub use node_agent::{self as agent, dns, store};

@@ -8,13 +8,13 @@ use gossip::id::{AppId, NetworkId, ProcessType};
 use gossip::port::Port;
 use node_api::client::{Client, block_on};
 use node_api::{NetworkRow, Status};
+use node_runtimes::docker::engine::NETWORK;
 use node_state::error::Error;
 use serde_json::json;
 
 use super::docker::DockerHost;
 use super::output::Output;
 use super::show::{self, DnsLsArgs};
-use crate::runtimes::docker::engine::NETWORK;
 
 #[derive(Debug, Subcommand)]
 pub enum DeprecatedCommand {

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use node_api::client::block_on;
 use node_features::members::attach::Netns;
+use node_runtimes::docker::engine::{Container, Engine};
+use node_runtimes::podman;
 use node_state::config::DEFAULT_DOCKER_SOCKET;
 use node_state::error::Error;
-
-use crate::runtimes::docker::engine::{Container, Engine};
-use crate::runtimes::podman;
 
 /// A container to attach.
 pub struct FoundContainer {

@@ -24,6 +24,10 @@ use node_features::certificates::{self, Certificates};
 use node_features::paths::carry_packets;
 use node_features::region::address::{self, AddressChange};
 use node_features::region::{answer_joining_hosts, displacement};
+use node_runtimes::docker::{Plugin, slow_starts};
+use node_runtimes::internal::RouteCheck;
+use node_runtimes::orchestrators::{kubernetes, nomad};
+use node_runtimes::{cdi, cni, disconnections, networks, watch};
 use node_state::config::{Config, Gossip};
 use node_state::error::Error;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,10 +42,6 @@ use super::last_start::{LastStart, boot_id};
 use super::listeners;
 use super::log::LogArgs;
 use super::service::{self, Inherited};
-use crate::runtimes::docker::{Plugin, slow_starts};
-use crate::runtimes::internal::RouteCheck;
-use crate::runtimes::orchestrators::{kubernetes, nomad};
-use crate::runtimes::{cdi, cni, disconnections, networks, watch};
 
 /// A thread that waits for a slow disk must not stop the answers to the watchdog.
 const WORKER_THREADS_MIN: usize = 2;

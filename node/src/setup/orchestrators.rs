@@ -5,6 +5,10 @@ use std::path::{Path, PathBuf};
 
 use node_api::client::block_on;
 use node_features::region::address;
+use node_runtimes::orchestrators::kubernetes::containerd::{self, CniDirectories};
+use node_runtimes::orchestrators::kubernetes::{self, chain};
+use node_runtimes::orchestrators::{cni_lists, nomad};
+use node_runtimes::processes;
 use node_state::config::{Config, DEFAULT_PATH, NamespaceGrant};
 use node_state::error::Error;
 use node_state::text::count;
@@ -13,10 +17,6 @@ use node_state::text::placement_names::IN_NAMESPACE;
 use super::config_document::ConfigDocument;
 use super::files::InstalledFiles;
 use super::program;
-use crate::runtimes::orchestrators::kubernetes::containerd::{self, CniDirectories};
-use crate::runtimes::orchestrators::kubernetes::{self, chain};
-use crate::runtimes::orchestrators::{cni_lists, nomad};
-use crate::runtimes::processes;
 
 /// The kubelet's credentials with kubeadm, k3s and RKE2.
 const KUBECONFIGS: [&str; 3] = [

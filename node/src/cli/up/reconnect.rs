@@ -5,13 +5,13 @@ use std::time::Duration;
 use node_api::NetworkDetail;
 use node_api::client::{Client, block_on};
 use node_features::certificates;
+use node_runtimes::disconnections::{Disconnection, region_cas};
+use node_runtimes::docker::engine::Engine;
 use node_state::config::Config;
 use node_state::error::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::output;
-use crate::runtimes::disconnections::{Disconnection, region_cas};
-use crate::runtimes::docker::engine::Engine;
 
 /// How long a runtime may take for a request, and the agent to create its networks there.
 const TIMEOUT: Duration = Duration::from_secs(60);
