@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
+use node_daemon::last_start;
+use node_daemon::log::LogArgs;
+use node_daemon::process::{check_underlay, start};
+use node_daemon::service;
 use node_features::certificates;
 use node_state::error::Error;
 
 use super::config::ConfigArgs;
-use crate::daemon::last_start;
-use crate::daemon::log::LogArgs;
-use crate::daemon::process::{check_underlay, start};
-use crate::daemon::service;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -15,6 +15,7 @@ use std::time::Duration;
 use gossip::identity::Identity;
 use node_api::client::{Client, block_on};
 use node_api::{HostDiagnosis, Status};
+use node_daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
 use node_features::certificates;
 use node_features::region::address;
 use node_state::config::{Config, DEFAULT_SOCKET, DEFAULT_VXLAN_PORT};
@@ -26,7 +27,6 @@ use tokio::time::{Instant, timeout};
 use self::checks::{CheckResult, Health};
 use super::config::ConfigArgs;
 use super::output::{self, Output};
-use crate::daemon::ports::{port_owners, shared_vxlan_port, vxlan_rival};
 use crate::setup::firewall;
 
 /// Without an agent, the user is waiting for the reason, and a silent name server must not hold that back.

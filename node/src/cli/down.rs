@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use node_agent::store::gone;
 use node_api::client::block_on;
+use node_daemon::log::LogArgs;
 use node_features::certificates::CA_KEY;
 use node_features::region::address;
 use node_runtimes::disconnections;
@@ -17,7 +18,6 @@ use serde::Serialize;
 
 use super::output::{self, Output};
 use super::up::require_root;
-use crate::daemon::log::LogArgs;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
 use crate::setup::membership::{Membership, is_agent_running};

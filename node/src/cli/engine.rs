@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use netplumb::engine::{EngineServer, privileges};
+use node_daemon::log::LogArgs;
+use node_daemon::service::{self, Inherited};
 use node_state::config::DEFAULT_ENGINE_SOCKET;
 use node_state::error::Error;
-
-use crate::daemon::log::LogArgs;
-use crate::daemon::service::{self, Inherited};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
+use node_daemon::log::LogArgs;
 use node_state::error::Error;
 
 use super::config::ConfigArgs;
-use crate::daemon::log::LogArgs;
 use crate::setup::reset::{ResetScope, reset_host};
 
 #[derive(Debug, clap::Args)]

@@ -7,20 +7,20 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use gossip::invitation::Token;
+use node_daemon::log::LogArgs;
+use node_daemon::ports::shared_vxlan_port;
+use node_daemon::process;
 use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
 
 use super::output::{self, Output};
-use crate::daemon::log::LogArgs;
-use crate::daemon::process;
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
 use crate::setup::{host_key, join, orchestrators, program, runtimes, systemd, turn, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
 
-use crate::daemon::ports::shared_vxlan_port;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
 use crate::setup::firewall::{self, Blockage, HostPort};

@@ -7,6 +7,8 @@ use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
 use gossip::invitation::Token;
 use gossip::quic::bind_tcp;
+use node_daemon::group::group_id;
+use node_daemon::ports::{PortOwner, port_owners, vxlan_rival};
 use node_features::certificates::{self, ca_files};
 use node_features::paths::tcp;
 use node_features::region::address;
@@ -16,8 +18,6 @@ use node_state::error::Error;
 use super::config_document::ConfigDocument;
 use super::pending::PendingStep;
 use super::region_name;
-use crate::daemon::group::group_id;
-use crate::daemon::ports::{PortOwner, port_owners, vxlan_rival};
 
 #[derive(Debug, clap::Args)]
 pub struct Choices {

@@ -10,15 +10,14 @@ use netplumb::state::{Desired, OwnedObjects};
 use netplumb::{Kernel as _, NetlinkKernel, Reconciler};
 use node_agent::store::{self, DirStore, Store as _, gone, sync_name};
 use node_api::client::block_on;
+use node_daemon::log::LogArgs;
+use node_daemon::{engine, group};
 use node_features::certificates::{CA_KEY, NEXT_CA_KEY};
 use node_features::forwards::status::{end_all, remove_sockets};
 use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
 use node_state::host::projection;
-
-use crate::daemon::log::LogArgs;
-use crate::daemon::{engine, group};
 
 /// How much of the journal a reset removes.
 #[derive(Clone, Copy, PartialEq, Eq)]

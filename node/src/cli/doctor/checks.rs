@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gossip::trust::certificate::Validity;
 use node_api::{HostDiagnosis, RemoteHost, Status};
+use node_daemon::ports::PortOwner;
 use node_features::certificates;
 use node_features::diagnosis::explain::PingResult;
 use node_features::paths::fault::PathFault;
@@ -15,7 +16,6 @@ use node_state::finding::{Finding, Severity};
 use node_state::text::duration;
 use serde::Serialize;
 
-use crate::daemon::ports::PortOwner;
 use crate::setup::firewall::Blockage;
 
 /// The oldest supported kernel version: the first with SO_NETNS_COOKIE.

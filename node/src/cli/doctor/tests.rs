@@ -1,9 +1,9 @@
 use gossip::trust::certificate::Validity;
 use node_api::{HostDiagnosis, RemoteHost};
+use node_daemon::ports::{PortOwner, sockets};
 use node_features::diagnosis::explain::PingResult;
 
 use super::checks::*;
-use crate::daemon::ports::{PortOwner, sockets};
 
 #[test]
 fn old_kernels_fail() {

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use netplumb::engine::privileges::{become_unprivileged, raise_fd_limit};
 use netplumb::netns;
 use node_api::client::{Client, block_on, member_path};
+use node_daemon::group::group_id;
 use node_features::forwards::StartedForward;
 use node_features::forwards::relay::dialer::Dialer;
 use node_features::forwards::relay::faults::RecentFaults;
@@ -31,7 +32,6 @@ use super::checks;
 use super::ssh_session::SshSession;
 use crate::cli::output::note;
 use crate::cli::run::unshare;
-use crate::daemon::group::group_id;
 
 /// How often the process writes a changed status, and checks whether it has to end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,6 +9,7 @@ use gossip::id::HostId;
 use gossip::stand_in::is_private;
 use node_api::client::Client;
 use node_api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
+use node_daemon::service;
 use node_features::certificates::CA_KEY;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::{Error, ErrorKind};
@@ -18,7 +19,6 @@ use serde::Serialize;
 use super::reconnect::reconnect_all;
 use crate::cli::invite;
 use crate::cli::output::{self, Output};
-use crate::daemon::service;
 
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::paths::{self, PathCheckResult};

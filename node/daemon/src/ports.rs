@@ -6,12 +6,16 @@ use std::{fmt, fs};
 use netplumb::state::Vtep;
 use node_state::config::Config;
 
+/// What holds a port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortOwner {
     /// The kernel, for example for VXLAN.
     Kernel,
+    /// A process.
     Process {
+        /// Its id.
         pid: u32,
+        /// Its program.
         name: String,
     },
     /// A process that is not visible here, or the kernel.

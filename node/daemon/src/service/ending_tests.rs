@@ -34,7 +34,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::{PANIC_EXIT_CODE, exit_on_panic};
 
 const CASE: &str = "WARREN_TEST_PANIC";
-const THIS: &str = "daemon::service::ending_tests::a_panic_anywhere_ends_the_process";
+const THIS: &str = "service::ending_tests::a_panic_anywhere_ends_the_process";
 
 #[test]
 fn a_panic_anywhere_ends_the_process() {

@@ -1,4 +1,6 @@
-//! Assembles the agent: [`start`] for any kernel, store and transport, and `process` for the real ones.
+//! The agent's process: it starts the features on the real kernel, disk and transport, and serves the API and the runtimes.
+//!
+//! It never installs anything on a host: that is the job of `warren up`.
 
 pub mod engine;
 mod findings;

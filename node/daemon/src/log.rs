@@ -10,6 +10,8 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+// clap would show a doc comment as the description of each command that has these options.
+#[allow(missing_docs)]
 #[derive(Debug, Clone, clap::Args)]
 pub struct LogArgs {
     /// Format of log lines on standard error
