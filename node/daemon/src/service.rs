@@ -43,7 +43,7 @@ impl Inherited {
 }
 
 /// Whether a service manager has started this process.
-pub fn is_managed() -> bool {
+pub(crate) fn is_managed() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
@@ -60,17 +60,17 @@ pub fn ready(status: &str) {
 }
 
 /// Notifies the service manager that the process is stopping.
-pub fn stopping() {
+pub(crate) fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
 /// The interval for watchdog notifications: half of the watchdog's timeout. None without a watchdog.
-pub fn watchdog() -> Option<Duration> {
+pub(crate) fn watchdog() -> Option<Duration> {
     sd_notify::watchdog_enabled().map(|patience| patience / 2)
 }
 
 /// Notifies the watchdog.
-pub fn alive() {
+pub(crate) fn alive() {
     notify(&[NotifyState::Watchdog]);
 }
 

@@ -134,7 +134,10 @@ impl Plugin {
 ///
 /// # Errors
 /// The socket cannot be created, or an agent uses it.
-pub async fn with_removals_allowed<T>(socket: &Path, work: impl Future<Output = T>) -> anyhow::Result<T> {
+pub(crate) async fn with_removals_allowed<T>(
+    socket: &Path,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<T> {
     let listener = Plugin::bind(socket)?;
     let routes = Router::new().route("/{method}", post(allow_removal));
     let result = tokio::select! {

@@ -82,7 +82,7 @@ pub fn alternatives(config: &Config, state: &AgentState) -> Vec<SocketAddr> {
 }
 
 /// The addresses of this host that a forwarded port or a floating address may lead to. None if one was chosen.
-pub fn of_same_family(config: &Config) -> Vec<SocketAddr> {
+pub(crate) fn of_same_family(config: &Config) -> Vec<SocketAddr> {
     if config.underlay.address_key.is_some() || !config.underlay.links || !config.relay.enabled {
         return Vec::new();
     }

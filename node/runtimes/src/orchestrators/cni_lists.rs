@@ -8,7 +8,7 @@ use node_agent::store::{create_directories, gone, sync_name, write_whole};
 use serde_json::{Value, json};
 
 /// The supported versions of CNI, the oldest first.
-pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+pub(crate) const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The key and the value that mark an entry as the agent's.
 const MARK: (&str, &str) = ("writtenBy", "the warren agent, which undoes changes");
 

@@ -35,7 +35,7 @@ pub async fn follow(api: ApiState) {
     );
 }
 
-pub async fn read_pod(kubeconfig: &Path, namespace: &str, name: &str) -> anyhow::Result<Pod> {
+pub(crate) async fn read_pod(kubeconfig: &Path, namespace: &str, name: &str) -> anyhow::Result<Pod> {
     kubeconfig::connect(kubeconfig)
         .await?
         .get(&format!("/api/v1/namespaces/{}/pods/{}", segment(namespace), segment(name)))

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value};
 
 /// JSON fields: today's name, the old name, and a field beside it that identifies the object.
-pub const FIELDS: [(&str, &str, &str); 20] = [
+pub(crate) const FIELDS: [(&str, &str, &str); 20] = [
     ("liveness", "standing", "draining"),
     ("conflict", "contested", "member"),
     ("local_members", "here", "vni"),
@@ -44,7 +44,7 @@ const WORDS: [(&str, &str); 10] = [
 ];
 
 /// Metrics without the prefix `warren_`: today's name, and the old one.
-pub const METRICS: [(&str, &str); 12] = [
+pub(crate) const METRICS: [(&str, &str); 12] = [
     ("convergence_duration_seconds", "convergence_seconds"),
     ("dns_queries_dropped_total", "dns_dropped_total"),
     ("dns_query_duration_seconds", "dns_duration_seconds"),
@@ -60,7 +60,7 @@ pub const METRICS: [(&str, &str); 12] = [
 ];
 
 /// Labels: the metric, today's label, and the old one.
-pub const LABELS: [(&str, &str, &str); 2] =
+pub(crate) const LABELS: [(&str, &str, &str); 2] =
     [("hosts", "liveness", "state"), ("attach_duration_seconds", "source", "surface")];
 
 fn old_word(word: &str) -> &str {
@@ -110,7 +110,7 @@ fn old_form(field: &str, value: &Value) -> Value {
 }
 
 /// Adds the old metrics and labels to OpenMetrics text that has no `# EOF` yet.
-pub fn add_metrics(text: &str) -> String {
+pub(crate) fn add_metrics(text: &str) -> String {
     let (mut current, mut copies, mut family) = (String::with_capacity(text.len()), String::new(), "");
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP warren_") {
