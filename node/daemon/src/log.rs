@@ -40,7 +40,7 @@ impl LogArgs {
         // Turn off boringtun's logging, because it reports the normal expiry of an idle session as an error.
         let filter: Targets =
             self.log.parse().map_err(|e| Error::invalid(format!("--log {}: {e}", self.log)))?;
-        let mut filter = filter.with_target("boringtun", LevelFilter::OFF);
+        let mut filter = in_all_crates(filter).with_target("boringtun", LevelFilter::OFF);
         // chitchat reports each stale update at this level, which can be several a second for minutes.
         if filter.default_level() == Some(LevelFilter::INFO) && !self.log.contains("chitchat") {
             filter = filter.with_target("chitchat", LevelFilter::WARN);
@@ -68,6 +68,18 @@ impl LogArgs {
     }
 }
 
+/// Lets a filter such as `node::members=debug` find its module in whichever crate of `node` that is.
+fn in_all_crates(filter: Targets) -> Targets {
+    let mut extended = filter.clone();
+    for (target, level) in filter {
+        let Some(module) = target.strip_prefix("node::") else { continue };
+        for start in ["node_", "node_state::", "node_agent::", "node_features::", "node_api::"] {
+            extended = extended.with_target(format!("{start}{module}"), level);
+        }
+    }
+    extended
+}
+
 /// Writes each event as one line to standard error, so that text from other hosts cannot forge a line.
 struct Lines;
 
@@ -89,6 +101,19 @@ fn line(event: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_filter_for_node_applies_to_its_crates() {
+        for (text, target, is_logged) in [
+            ("node=debug", module_path!(), true),
+            ("node::daemon::log=debug", module_path!(), true),
+            ("node::members=debug", "node_features::members::drain", true),
+            ("node::members=debug", "node_features::rules", false),
+        ] {
+            let filter = in_all_crates(text.parse().unwrap());
+            assert_eq!(filter.would_enable(target, &tracing::Level::DEBUG), is_logged, "{text}");
+        }
+    }
 
     #[test]
     fn s11_an_event_is_one_line() {
