@@ -86,7 +86,9 @@ async fn list_allocations(config: &Nomad, list: &watch::Sender<AllocationList>) 
         let response = within(WATCH + TIMEOUT, connection.send(&path, None)).await?;
         let header =
             response.headers().get("x-nomad-index").and_then(|value| value.to_str().ok()?.parse().ok());
-        index = header.unwrap_or(1).max(1);
+        // A client that shuts down answers an open query itself: with success, no index and no allocations.
+        anyhow::ensure!(header != Some(0), "the client is stopping");
+        index = header.unwrap_or(1);
         list.send_replace(AllocationList::Listed(within(TIMEOUT, json(response)).await?));
 
         // Spares the servers in a burst of changes.
