@@ -316,7 +316,8 @@ fn a_boot_in_1970_lets_no_expired_host_in() {
     // By now, an issuer that believed its clock would have renewed its own certificate.
     pause(seconds(10));
 
-    calendar.set_error(expired, -200 * DAY);
+    // With the same clock, this host has no objection of its own.
+    calendar.set_error(expired, DAY - calendar.now_s());
     expired.start_agent();
     eventually(seconds(30), "the issuer refuses the certificate", || {
         let log = issuer.log();
