@@ -13,6 +13,11 @@ COMMIT_SEED = $(shell echo $$((0x$$(.ci/base | cut -c1-7))))
 # Changes with every edit of a file that git does not ignore.
 SOURCE_HASH = $(shell git ls-files -z --cached --others --exclude-standard | sort -z | xargs -0 sha256sum 2>&1 | sha256sum | cut -c1-12)
 MAKEFLAGS += --no-print-directory
+# On a small machine, run only as many compilers as fit into its memory.
+JOBS := $(shell node/dist/check-memory --jobs)
+ifneq ($(JOBS),)
+export CARGO_BUILD_JOBS ?= $(JOBS)
+endif
 PREFIX ?= /usr/local
 # On Debian, only root has these, and nft is there.
 export PATH := $(PATH):/usr/sbin:/sbin

@@ -63,8 +63,8 @@ fn make_install_and_uninstall_are_complete() {
     }
 }
 
-/// What `make install` says first on a machine with this much memory and swap, and this limit on a parent cgroup.
-fn memory_warning(free_gb: u64, swap_gb: u64, limit: &str) -> String {
+/// Runs the first step of `make install` on a machine with this much memory and swap, and this limit on a parent cgroup.
+fn check_memory(free_gb: u64, swap_gb: u64, limit: &str, option: &str) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     let machine = dir.path();
     fs::create_dir_all(machine.join("proc/self")).unwrap();
@@ -76,18 +76,24 @@ fn memory_warning(free_gb: u64, swap_gb: u64, limit: &str) -> String {
 
     let mut command =
         process::command(&root().join("node/dist/check-memory").display().to_string(), Place::Here);
-    let output = command.env("ROOT_DIR", machine).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stderr).unwrap()
+    let output = command.env("ROOT_DIR", machine).arg(option).output().unwrap();
+    Outcome::of("check-memory".to_owned(), &output).ok().clone()
 }
 
 #[test]
 fn a_small_machine_is_told_how_to_build_elsewhere() {
-    for warning in [memory_warning(2, 0, "max"), memory_warning(16, 0, "2147483648")] {
-        assert!(warning.contains("only 2048 MB") && warning.contains("make static"), "{warning}");
+    for small in [check_memory(1, 0, "max", ""), check_memory(16, 0, "1073741824", "")] {
+        assert!(small.stderr.contains("only 1024 MB") && small.stderr.contains("make static"), "{small:?}");
     }
-    assert_eq!(memory_warning(16, 0, "max"), "");
-    assert_eq!(memory_warning(2, 4, "max"), "");
+    assert_eq!(check_memory(2, 0, "max", "").stderr, "");
+    assert_eq!(check_memory(1, 4, "max", "").stderr, "");
+}
+
+#[test]
+fn a_small_machine_runs_one_compiler_at_a_time() {
+    assert_eq!(check_memory(2, 4, "max", "--jobs").stdout, "1\n");
+    assert_eq!(check_memory(16, 0, "2147483648", "--jobs").stdout, "1\n");
+    assert_eq!(check_memory(16, 0, "max", "--jobs").stdout, "");
 }
 
 #[test]
