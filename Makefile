@@ -55,6 +55,7 @@ check: ## formatting, lints, licences
 	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --lib --no-deps
 	CARGO="$(CARGO)" .ci/deny check --hide-inclusion-graph --allow duplicate licenses bans sources
 
 unit: ## unit tests of every crate
