@@ -52,7 +52,7 @@ pub fn attaches(own: &BTreeMap<String, f64>, before: &BTreeMap<String, f64>) -> 
         }
     }
     let mut left = 70.0;
-    for (name, .., style) in lines {
+    for (name, .., style) in lines.into_iter().filter(|(_, _, results, _)| !results.is_empty()) {
         svg += &format!(
             "<path d='M{left} 290h24' stroke-width='2' {style}/>\n{}",
             text(left + 29.0, 294.0, "start", name)
