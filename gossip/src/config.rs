@@ -31,7 +31,7 @@ pub struct Config {
     pub timings: Timings,
     /// Pushes changes at once. If false, changes wait for a gossip round; the simulation compares the two modes.
     pub eager_push: bool,
-    /// The wall clock, used for generations only: [`unix_ns`] outside of simulations.
+    /// The wall clock, used for generations only: `unix_ns` outside of simulations.
     pub now_ns: WallClock,
 }
 

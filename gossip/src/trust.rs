@@ -29,7 +29,7 @@ use statement::{Authorities, InvalidStatement, Revocation, Signed};
 pub use store::TrustStore;
 
 /// Maximum number of keys that the CA can revoke. The issuers share a separate limit of the same size.
-/// Rotating the CA frees up entries: see [`Trust::is_obsolete`].
+/// Rotating the CA frees up entries: see `Trust::is_obsolete`.
 pub const REVOCATIONS_MAX: usize = 1024;
 
 /// How long a revocation may take to reach all issuers, in seconds. Until then, an issuer may still renew the

@@ -18,7 +18,7 @@ pub use self::shards::{SHARDS, Shards};
 /// Stack size of threads that run agents. The futures of an unoptimised build are large.
 const STACK_BYTES: usize = 16 << 20;
 
-/// Runs one seed on a new thread, as [`entropy::seed`] requires.
+/// Runs one seed on a new thread, as `entropy::seed` requires.
 ///
 /// # Errors
 /// The run failed, or its thread could not be started.

@@ -66,7 +66,7 @@ impl Shards {
     /// Starts shards on this number of threads. With 0 the current runtime is the only shard.
     ///
     /// # Errors
-    /// A thread cannot be started, or the current runtime is not a [`driver`].
+    /// A thread cannot be started, or the current runtime is not a `driver`.
     pub fn start(threads: usize, trace: &Trace) -> anyhow::Result<Shards> {
         if threads == 0 {
             let shards = vec![Shard { number: 0, runtime: Handle::current(), trace: trace.clone() }];

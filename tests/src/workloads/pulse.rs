@@ -20,7 +20,7 @@ const TIMEOUT: Duration = seconds(5);
 /// Datagram size. The echo server overwrites the start with its name, so the sequence number goes at the end.
 const BYTES: usize = 64;
 
-/// Sends datagrams to an [`crate::Echo`] until stopped.
+/// Sends datagrams to an [`crate::clients::traffic::Echo`] until stopped.
 pub struct Pulse {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<io::Result<(PulseStats, Vec<Range<Instant>>)>>,

@@ -40,7 +40,7 @@ pub enum MalformedRecord {
         /// Its format; 0 when it has none.
         version: u64,
     },
-    /// The counter is [`COUNTER_MAX`] or more.
+    /// The counter is `COUNTER_MAX` or more.
     #[error("counter {counter} of {key} is 2^48 or higher")]
     Counter {
         /// The record's key.
@@ -51,7 +51,7 @@ pub enum MalformedRecord {
     /// The VNI is 0 or longer than 24 bits (RFC 7348, section 5).
     #[error("VNI {0} is not in 1..2^24")]
     Vni(u32),
-    /// The subnet is larger or smaller than [`SUBNET_PREFIXES`] allow, outside [`SUBNET_RANGES`], or has host bits
+    /// The subnet is larger or smaller than `SUBNET_PREFIXES` allow, outside `SUBNET_RANGES`, or has host bits
     /// set.
     #[error("subnet {0} must be private, with a prefix length of /16 to /29")]
     Subnet(Ipv4Net),
@@ -65,7 +65,7 @@ pub enum MalformedRecord {
     /// The tunnel endpoint's address cannot belong to a host.
     #[error("{0} is not a valid tunnel endpoint address")]
     Vtep(SocketAddr),
-    /// The member's address lies outside [`SUBNET_RANGES`], or its IPv6 address is not unique local (RFC 4193).
+    /// The member's address lies outside `SUBNET_RANGES`, or its IPv6 address is not unique local (RFC 4193).
     #[error("{0} is not a private address")]
     Address(IpAddr),
     /// A network or app name that does not match its id.

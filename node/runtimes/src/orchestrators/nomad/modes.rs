@@ -126,7 +126,7 @@ fn write_stamp(config: &Config) -> io::Result<bool> {
     Ok(old.is_none_or(|old| !old.ends_with(version.as_bytes())))
 }
 
-/// Removes the script of [`write_stamp`].
+/// Removes the script of `write_stamp`.
 pub fn remove_stamp(config: &Nomad) -> io::Result<()> {
     let path = config.cni_bin_dir.join(STAMP);
     if !fs::read(&path).is_ok_and(|script| script.starts_with(STAMP_HEAD.as_bytes())) {

@@ -103,7 +103,7 @@ impl Journal {
         self.durable().filter(move |e| !shadowed.contains_key(&e.member))
     }
 
-    /// The shadowed members, each with the member that shadows it. See [`shadowed`].
+    /// The shadowed members, each with the member that shadows it. See `shadowed`.
     pub fn shadowed(&self) -> BTreeMap<MemberId, MemberId> {
         shadowed(self.all())
     }
