@@ -156,7 +156,7 @@ impl Listing {
     ) -> Result<(), Omission> {
         let health = match member.readiness {
             Readiness::Serving => None,
-            Readiness::Starting | Readiness::HostDrained if member.configures_others(here) => None,
+            Readiness::Starting | Readiness::HostDrained if member.configures_others(here, all) => None,
             Readiness::Starting | Readiness::Pending => Some(HealthStatus::Starting),
             Readiness::Unhealthy => Some(HealthStatus::Unhealthy),
             Readiness::Drained if member.was_routed(previous) && member.awaits_successor(all) => None,
@@ -219,7 +219,7 @@ impl Listing {
 
 impl CatalogMember<'_> {
     /// Whether it is listed for its middlewares, which other containers' routes need even while it takes no connections.
-    fn configures_others(&self, here: &HostId) -> bool {
+    fn configures_others(&self, here: &HostId, all: &[CatalogMember<'_>]) -> bool {
         let own_readiness = Readiness::of_member(self.record.state, &self.record.discovery);
         if !matches!(own_readiness, Readiness::Serving | Readiness::Starting) {
             return false;
@@ -229,7 +229,16 @@ impl CatalogMember<'_> {
         if self.record.discovery.reads_catalog && self.key.host == *here {
             return configs.any(|config| config.has_middlewares());
         }
-        !self.containers.is_empty() && configs.all(|config| config.only_has_middlewares())
+        !self.containers.is_empty()
+            && configs.all(|config| config.only_has_middlewares() && !self.has_stand_in(&config, all))
+    }
+
+    /// Whether a serving replica has these middlewares too. Both may be servers, whose router is in a file.
+    fn has_stand_in(&self, config: &TraefikConfig<'_>, all: &[CatalogMember<'_>]) -> bool {
+        let replicas = all.iter().filter(|member| member.is_replica_of(self) && member.is_routed());
+        replicas
+            .flat_map(|member| member.containers)
+            .any(|container| TraefikConfig::of(container).has_same_middlewares(config))
     }
 
     /// Whether proxies have used this drained member until now. One that has left never returns.

@@ -122,3 +122,35 @@ fn constraints_shared_middlewares_and_the_hosts_network_work_as_advised() {
     b.shell(&command.trim().replace("front", "shop")).ok();
     reaches(stacks, "home.example.com", &["home"]);
 }
+
+#[test]
+fn apps_without_routers_of_their_own_stay_apart_and_can_be_drained() {
+    const WEB: &str = "services.web.loadbalancer.server.port=80";
+    let lab = Lab::new("routerless");
+    let stacks = &TwoStacks::start(&lab, "traefik", |_| ());
+    let [a, b] = &stacks.hosts;
+
+    let mut labels = vec![format!("traefik.http.{WEB}")];
+    stacks.deploy(0, "docker", &json!({ "files": web_service("a", 80, &labels) }));
+    stacks.deploy(1, "docker", &json!({ "wiki": web_service("b", 80, &labels) }));
+    wait_for_finding(a, ("catalog-conflict", "are different apps"), seconds(15));
+
+    stacks.deploy(1, "docker", &json!({ "files": site("b", "files", "files", &[WEB]) }));
+    wait_for_finding(a, ("catalog-replica-unrouted", "give both the router's labels"), seconds(15));
+    stacks.deploy(0, "docker", &json!({ "files": site("a", "files", "files", &[WEB]) }));
+    reaches(stacks, "files", &["a", "b"]);
+    wait_for_no_finding(a, "catalog-replica-unrouted", seconds(15));
+
+    labels.push("traefik.http.middlewares.small.compress=true".to_owned());
+    for (place, name) in ["a", "b"].into_iter().enumerate() {
+        let router = site("", name, name, &[&format!("routers.{name}.service=web")]);
+        stacks.deploy(place, "docker", &json!({ "files": web_service(name, 80, &labels), "router": router }));
+    }
+    reaches(stacks, "b", &["b"]);
+    reaches(stacks, "a", &["a"]);
+
+    stacks.compose(1, "rm -sf router");
+    reaches(stacks, "a", &["a", "b"]);
+    b.shell("warren drain --host").ok();
+    reaches(stacks, "a", &["a"]);
+}

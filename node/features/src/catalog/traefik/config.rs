@@ -105,6 +105,15 @@ impl<'a> TraefikConfig<'a> {
         }
     }
 
+    /// Whether its labels have a router. Otherwise, Traefik may add one.
+    pub(super) fn declares_router(&self) -> bool {
+        self.routers.values().any(|options| !options.is_empty())
+    }
+
+    pub(in crate::catalog) fn has_same_middlewares(&self, other: &TraefikConfig<'_>) -> bool {
+        self.middlewares.keys().eq(other.middlewares.keys())
+    }
+
     pub(in crate::catalog) fn has_middlewares(&self) -> bool {
         !self.middlewares.is_empty()
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use node_state::finding::{Finding, Impact};
 
-use super::config::{ObjectName, ObjectOptions, TraefikContainer, TraefikRoute, comparable};
+use super::config::{COMPOSE_PROJECT, ObjectName, ObjectOptions, TraefikContainer, TraefikRoute, comparable};
 
 /// The options that decide which of two routers gets a request.
 const MATCHING_OPTIONS: [&str; 4] = ["rule", "entrypoints", "priority", "tls"];
@@ -19,9 +19,11 @@ type LabelClaims<'a, K, T> = BTreeMap<K, Vec<LabelClaim<'a, T>>>;
 
 /// The findings for the containers that one proxy sees.
 pub(in crate::catalog) fn findings(mut containers: Vec<TraefikContainer<'_>>) -> Vec<Finding> {
-    // The proxy's setting may be in a file. If any container opts in, the others probably have to as well.
+    // The proxy's setting may be in a file. If any container opts in, those without routers probably have to as well.
     let is_default_on = containers.iter().all(|container| container.config.is_enabled != Some(true));
-    containers.retain(|container| container.config.is_enabled.unwrap_or(is_default_on));
+    containers.retain(|container| {
+        container.config.is_enabled.unwrap_or(is_default_on || container.config.declares_router())
+    });
     containers.sort_by_key(|container| (container.host, &container.description.name));
 
     [routers(&containers), services(&containers), middlewares(&containers), missing_middlewares(&containers)]
@@ -120,18 +122,35 @@ fn services(containers: &[TraefikContainer<'_>]) -> Vec<Finding> {
             one.value.is_shared_with(&other.value) && one.value.options != other.value.options
         }) {
             findings.push(contradiction("service", name, &both));
-        } else if let Some(both) = find_rivals(claims, |one, other| {
-            !one.value.is_shared_with(&other.value) && !one.container.is_same_app(other.container)
-        }) {
+        } else if let Some(both) = find_rivals(claims, are_different_apps) {
             let what = format!(
                 "{both} are different apps, but both call their Traefik service {}. Their own routers stay apart, but any other \
                  router would reach both",
                 name.name
             );
             findings.push(conflict(&format!("service {}", name.name), &what, &renaming("service", name)));
+        } else if let Some(both) = find_rivals(claims, is_one_unrouted) {
+            let what = format!(
+                "{both} share the Traefik service {}, but only one has a router for it, and only that one gets its requests",
+                name.name
+            );
+            let fix = "If they are replicas, give both the router's labels. Otherwise, rename the service in one of them";
+            findings.push(Finding::warning("catalog-replica-unrouted", &name.name, what, fix));
         }
     }
     findings
+}
+
+fn are_different_apps(one: &LabelClaim<'_, ServiceUse>, other: &LabelClaim<'_, ServiceUse>) -> bool {
+    // Outside of Compose, replicas have names of their own, and so count as different apps.
+    let is_compose =
+        [one, other].iter().all(|claim| claim.container.description.labels.contains_key(COMPOSE_PROJECT));
+    let is_meant = one.value.is_shared_with(&other.value) && !(is_compose && one.value.routes.is_empty());
+    !is_meant && !one.container.is_same_app(other.container)
+}
+
+fn is_one_unrouted(one: &LabelClaim<'_, ServiceUse>, other: &LabelClaim<'_, ServiceUse>) -> bool {
+    one.value.routes.is_empty() != other.value.routes.is_empty()
 }
 
 fn middlewares(containers: &[TraefikContainer<'_>]) -> Vec<Finding> {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gossip::id::HostId;
 use node_state::host::model::RuntimeLabels;
 
 use super::config::{ObjectName, TraefikContainer, TraefikRoute};
@@ -11,6 +12,8 @@ use super::config::{ObjectName, TraefikContainer, TraefikRoute};
 #[derive(Default)]
 struct SharedService<'a> {
     servers: Vec<usize>,
+    /// The hosts on which labels declare a router for it.
+    routing_hosts: BTreeSet<&'a HostId>,
     routes: BTreeMap<TraefikRoute, Vec<ContainerRouter<'a>>>,
 }
 
@@ -24,7 +27,7 @@ pub(in crate::catalog) fn added_labels(containers: &[TraefikContainer<'_>]) -> V
     let mut added = vec![RuntimeLabels::new(); containers.len()];
     for (name, service) in services(containers) {
         for routers in service.routes.values() {
-            let servers = meant_servers(containers, &service.servers, routers);
+            let servers = meant_servers(containers, &service, routers);
             if servers.is_empty() || servers.len() == service.servers.len() {
                 continue;
             }
@@ -47,7 +50,7 @@ pub(in crate::catalog) fn added_labels(containers: &[TraefikContainer<'_>]) -> V
 
 fn services<'a>(containers: &'a [TraefikContainer<'_>]) -> BTreeMap<ObjectName, SharedService<'a>> {
     let mut services = BTreeMap::<ObjectName, SharedService<'_>>::new();
-    for (position, TraefikContainer { config, .. }) in containers.iter().enumerate() {
+    for (position, TraefikContainer { config, host, .. }) in containers.iter().enumerate() {
         if config.is_enabled == Some(false) {
             continue;
         }
@@ -55,41 +58,43 @@ fn services<'a>(containers: &'a [TraefikContainer<'_>]) -> BTreeMap<ObjectName, 
         for name in config.services.keys() {
             services.entry(name.clone()).or_default().servers.push(position);
         }
-        for name in config.routers.keys() {
+        for (name, options) in &config.routers {
             let route = config.route(name);
             if let Some(service) = route.service.clone() {
-                let routers = services.entry(service).or_default().routes.entry(route).or_default();
-                routers.push(ContainerRouter { position, name });
+                let service = services.entry(service).or_default();
+                service.routes.entry(route).or_default().push(ContainerRouter { position, name });
+                if !options.is_empty() {
+                    service.routing_hosts.insert(host);
+                }
             }
         }
     }
     services
 }
 
-/// The servers on the hosts that have one of these routers. An app without routers of its own counts with all its replicas.
+/// The servers on the hosts that have one of these routers. An app without routers of its own counts with its
+/// replicas, except on hosts that have another router for them.
 fn meant_servers(
     containers: &[TraefikContainer<'_>],
-    servers: &[usize],
+    service: &SharedService<'_>,
     routers: &[ContainerRouter<'_>],
 ) -> Vec<usize> {
     let hosts: BTreeSet<_> = routers.iter().map(|router| containers[router.position].host).collect();
-    let mut near: Vec<_> = servers.iter().map(|position| &containers[*position]).collect();
-    near.retain(|server| hosts.contains(server.host) && !has_router(server));
+    let mut near: Vec<_> = service.servers.iter().map(|position| &containers[*position]).collect();
+    near.retain(|server| hosts.contains(server.host) && !server.config.declares_router());
 
     let mut meant = Vec::new();
-    for position in servers {
+    for position in &service.servers {
         let server = &containers[*position];
         if hosts.contains(server.host)
-            || (!has_router(server) && near.iter().any(|other| other.is_same_app(server)))
+            || (!service.routing_hosts.contains(server.host)
+                && !server.config.declares_router()
+                && near.iter().any(|other| other.is_same_app(server)))
         {
             meant.push(*position);
         }
     }
     meant
-}
-
-fn has_router(container: &TraefikContainer<'_>) -> bool {
-    container.config.routers.values().any(|options| !options.is_empty())
 }
 
 fn add_copy(
