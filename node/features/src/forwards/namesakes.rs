@@ -1,11 +1,13 @@
-//! Finds exposed services whose name also leads to another server, so that clients miss half of their data. Pure.
+//! Finds exposed services whose name also leads to another server, so that clients miss half of their data.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use gossip::record::MemberRecord;
+use nix::ifaddrs::getifaddrs;
 use node_agent::AgentState;
 use node_state::finding::Finding;
-use node_state::host::model::Forward;
+use node_state::host::model::{Forward, PortAddress};
 use node_state::text::some_names;
 
 use super::report::ForwardRow;
@@ -60,8 +62,17 @@ fn has_any_name(record: &MemberRecord, names: &BTreeSet<String>) -> bool {
 
 /// Whether a target is on this host. Other hosts may well expose the same server elsewhere, for failover.
 fn has_own_server(state: &AgentState, forward: &Forward) -> bool {
-    let own_address = state.view.hosts.get(&state.here.host).map(|host| host.address.ip());
     forward.ports.iter().any(|port| {
-        port.target.is_loopback() || port.target.ip().is_some_and(|address| Some(address) == own_address)
+        let has_own_name =
+            matches!(&port.target, PortAddress::Ip { host, .. } if host == state.here.host.as_str());
+        has_own_name || port.target.is_loopback() || port.target.ip().is_some_and(is_own_address)
+    })
+}
+
+fn is_own_address(address: IpAddr) -> bool {
+    let mut all = getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    all.any(|own| {
+        own.as_sockaddr_in().is_some_and(|own| address == own.ip())
+            || own.as_sockaddr_in6().is_some_and(|own| address == own.ip())
     })
 }

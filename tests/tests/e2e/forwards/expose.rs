@@ -210,7 +210,13 @@ fn a_name_that_leads_to_two_servers_is_reported_until_that_is_declared() {
     let _servers = [a, b].map(|host| Echo::serve(host.netns(), host.name(), 6379));
     assert!(!a.shell(EXPOSE).ok().stderr.contains("already"));
     prints(b, "ps -a", "db.web");
-    assert!(b.shell(EXPOSE).ok().stderr.contains("db is already exposed on a"));
+    b.netns().run("ip address add 198.51.100.1/32 dev lo");
+    assert!(
+        b.shell(&EXPOSE.replace("127.0.0.1", "198.51.100.1"))
+            .ok()
+            .stderr
+            .contains("db is already exposed on a")
+    );
 
     wait_for_finding(a, ("expose-split", "with --per-host"), seconds(10));
     let pids = a.forward_pids();
