@@ -86,8 +86,12 @@ fn report(
             spread => Some(spread?),
         };
 
-    // An older agent has no such list.
-    let mut open: InvitationList = client.get("/v1/invitations").unwrap_or_default();
+    let mut open: InvitationList = client.get("/v1/invitations").unwrap_or_else(|error| {
+        output::note(&format!(
+            "cannot tell whether {host} has a token that still works: {error}; see `warren invite ls`"
+        ));
+        InvitationList::default()
+    });
     open.invitations.retain(|row| row.state == InvitationState::Open && row.used_by.contains(host));
     let open_invitations = open.invitations.iter().map(|row| row.id.as_str()).collect();
 
