@@ -17,7 +17,7 @@ use serde_json::json;
 use super::checks::check_form;
 use super::process::{ForwardProcess, StartReason};
 use super::ssh_session::is_broken_pipe;
-use super::syntax::{first_port, is_first_port_udp};
+use super::syntax::{is_first_port_udp, plain_ports};
 use crate::cli::output::{self, Output, note};
 
 #[derive(Debug, clap::Subcommand)]
@@ -154,19 +154,11 @@ fn cells(row: &ForwardRow) -> Vec<String> {
 }
 
 fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Result<&'r ForwardRow, Error> {
-    let mut matches = Vec::new();
     let is_udp = is_first_port_udp(name);
-    let plain = first_port(name).to_ascii_lowercase();
-    for spelling in [name, &plain, &plain.replace("localhost:", "127.0.0.1:")] {
+    let mut matches = Vec::new();
+    for names in [vec![name.to_owned()], plain_ports(name)] {
         if matches.is_empty() {
-            matches.extend(rows.iter().filter(|row| {
-                row.id == spelling
-                    || row
-                        .forward
-                        .ports
-                        .iter()
-                        .any(|port| is_udp != Some(!port.udp) && has_name(port, spelling))
-            }));
+            matches.extend(rows.iter().filter(|row| names.iter().all(|name| is_called(row, name, is_udp))));
         }
     }
 
@@ -181,6 +173,11 @@ fn find<'r>(rows: &'r [ForwardRow], direction: ForwardCommand, name: &str) -> Re
                 .hint(hint))
         }
     }
+}
+
+fn is_called(row: &ForwardRow, name: &str, is_udp: Option<bool>) -> bool {
+    let mut ports = row.forward.ports.iter().filter(|port| is_udp.is_none_or(|is_udp| is_udp == port.udp));
+    row.id == name || ports.any(|port| has_name(port, name))
 }
 
 fn has_name(port: &ForwardedPort, name: &str) -> bool {

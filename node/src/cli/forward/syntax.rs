@@ -78,17 +78,22 @@ fn without_web_scheme(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// What `rm` looks for if it is given an argument of the command that it undoes: the first port, in its plain form.
-pub(super) fn first_port(text: &str) -> String {
-    let listener = text.split('=').next().unwrap_or(text);
-    match PortList::read(listener, None, EXPOSED_FORMS) {
-        Ok(PortList { host, ports }) if host.is_empty() => ports[0].number.to_string(),
-        Ok(PortList { host, ports }) => format!("{host}:{}", ports[0].number),
-        Err(_) => listener.to_owned(),
-    }
+/// What `rm` looks for if it is given an argument of the command that it undoes: each port, in its plain form.
+pub(super) fn plain_ports(text: &str) -> Vec<String> {
+    let listener = text.split('=').next().unwrap_or(text).to_ascii_lowercase();
+    let Ok(PortList { host, ports }) = PortList::read(&listener, None, EXPOSED_FORMS) else {
+        return vec![listener];
+    };
+
+    let prefix = match host.as_str() {
+        "" => String::new(),
+        "localhost" => "127.0.0.1:".to_owned(),
+        _ => format!("{host}:"),
+    };
+    ports.iter().map(|port| format!("{prefix}{}", port.number)).collect()
 }
 
-/// Whether that port is UDP. None if the text does not say.
+/// Whether the first port is UDP. None if the text does not say.
 pub(super) fn is_first_port_udp(text: &str) -> Option<bool> {
     text.split(['=', ',']).find_map(|part| without_protocol(part).is_udp)
 }

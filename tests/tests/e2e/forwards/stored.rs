@@ -169,6 +169,7 @@ fn ports_are_named_in_their_ordinary_forms() {
         let started = a.shell(&format!("warren {command} -d -o json --network shop {arguments}")).json();
         assert_eq!(started["ports"].as_array().unwrap().len(), ports);
         a.shell(&format!("warren {command} rm 8080/udp")).refused(4, &["matches 8080/udp"]);
+        a.shell(&format!("warren {command} rm 8080,9090")).refused(4, &["matches 8080,9090"]);
         a.shell(&format!("warren {command} rm {name}")).ok();
     }
     a.shell("warren forward -d --network shop 8080=web:80,443").refused(2, &["several ports"]);
