@@ -4,10 +4,12 @@ mod tests;
 
 use std::fmt::Write as _;
 
+use clap::Subcommand as _;
 use clap::{Arg, Command, CommandFactory as _};
 use node_state::text::markdown::{cell, escaped, sentences};
 
 use super::Cli;
+use super::deprecated::DeprecatedCommand;
 
 pub(crate) fn page() -> String {
     let mut root = Cli::command();
@@ -31,7 +33,9 @@ pub(crate) fn page() -> String {
         options(&mut page, command.get_arguments().filter(own));
     }
     page += "\n## Deprecated\n\nThese forms of release 0.1.0 still work.\n\n| command | |\n|---|---|\n";
-    for command in root.get_subcommands().filter(|command| command.is_hide_set()) {
+    for command in
+        root.get_subcommands().filter(|command| DeprecatedCommand::has_subcommand(command.get_name()))
+    {
         let _ = writeln!(page, "| `{}` | {} |", name(command), cell(&about(command)));
     }
     page += "| `warren region issue --address` | Has no effect. |\n";
