@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     /// The files with errors that an attach can return.
-    const SOURCES: [&str; 8] = [
+    const SOURCES: [&str; 9] = [
         include_str!("../../api/src/client.rs"),
         include_str!("../../features/src/members/add.rs"),
         include_str!("../../features/src/members/attach.rs"),
@@ -81,6 +81,7 @@ mod tests {
         include_str!("../../features/src/members/endpoints.rs"),
         include_str!("../../features/src/members/reservations.rs"),
         include_str!("../../features/src/networks/allocate.rs"),
+        include_str!("../../state/src/host/allocation/allocator/error.rs"),
         include_str!("../../../netplumb/src/error.rs"),
     ];
 

@@ -121,7 +121,7 @@ impl<'a> TraefikConfig<'a> {
     /// Whether it defines middlewares, and none of its labels' routers leads to the container itself.
     pub(in crate::catalog) fn only_has_middlewares(&self) -> bool {
         let declared = self.routers.iter().filter(|(_, options)| !options.is_empty());
-        let mut services = declared.filter_map(|(router, _)| self.route(router).service);
+        let mut services = declared.filter_map(|(router, _)| self.route_of(router).service);
         self.has_middlewares() && services.all(|service| !self.services.contains_key(&service))
     }
 
@@ -139,7 +139,7 @@ impl<'a> TraefikConfig<'a> {
     }
 
     /// What one of its routers does.
-    pub(super) fn route(&self, router: &ObjectName) -> TraefikRoute {
+    pub(super) fn route_of(&self, router: &ObjectName) -> TraefikRoute {
         let mut options = comparable(&self.routers[router]);
         if router.protocol == "http" {
             options.entry("rule".to_owned()).or_insert_with(|| format!("Host(`{}`)", self.default_name));

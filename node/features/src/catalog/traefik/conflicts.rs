@@ -35,7 +35,7 @@ fn routers(containers: &[TraefikContainer<'_>]) -> Vec<Finding> {
     let mut by_rule = LabelClaims::new();
     for container in containers {
         for name in container.config.routers.keys() {
-            let route = container.config.route(name);
+            let route = container.config.route_of(name);
             let mut matching = route.options.clone();
             matching.retain(|option, _| MATCHING_OPTIONS.contains(&option.as_str()));
 
@@ -94,7 +94,7 @@ impl ServiceUse {
         });
 
         let declared = container.config.routers.iter().filter(|(_, options)| !options.is_empty());
-        let routes = declared.map(|(router, _)| container.config.route(router));
+        let routes = declared.map(|(router, _)| container.config.route_of(router));
         ServiceUse { options, routes: routes.filter(|route| route.service.as_ref() == Some(name)).collect() }
     }
 

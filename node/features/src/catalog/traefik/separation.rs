@@ -59,7 +59,7 @@ fn services<'a>(containers: &'a [TraefikContainer<'_>]) -> BTreeMap<ObjectName, 
             services.entry(name.clone()).or_default().servers.push(position);
         }
         for (name, options) in &config.routers {
-            let route = config.route(name);
+            let route = config.route_of(name);
             if let Some(service) = route.service.clone() {
                 let service = services.entry(service).or_default();
                 service.routes.entry(route).or_default().push(ContainerRouter { position, name });
@@ -117,7 +117,7 @@ fn add_copy(
     // With a second service, Traefik no longer guesses that of a router.
     for (router, options) in &container.config.routers {
         let is_guessed = options.get("service").is_none_or(|name| name.is_empty());
-        if is_guessed && container.config.route(router).service.as_ref() == Some(service) {
+        if is_guessed && container.config.route_of(router).service.as_ref() == Some(service) {
             added.entry(service_key(container, router)).or_insert_with(|| service.name.clone());
         }
     }
