@@ -148,9 +148,11 @@ fn responses_match_the_openapi_description() {
     let trusted = json!({ "key": hosts[0].warren(&["region", "show", "-o", "json"]).json()["keys"]["b"] });
     let port = json!({ "listen": { "ip": { "host": "db", "port": 80 } }, "target": { "unix": "/nonexistent/db.sock" } });
     let forward = json!({ "command": "expose", "network": PN, "app": "db", "ports": [port] });
+    let invitation = hosts[0].warren(&["invite", "-o", "json"]).json()["id"].as_str().unwrap().to_owned();
     let changes = [
         ("POST", &"/v1/forwards".to_owned(), forward, 200),
         ("GET", &"/v1/forwards".to_owned(), Value::Null, 200),
+        ("POST", &format!("/v1/forwards/expose-db.{PN}/restart"), Value::Null, 200),
         ("DELETE", &format!("/v1/forwards/expose-db.{PN}"), Value::Null, 204),
         ("DELETE", &member, Value::Null, 204),
         ("PUT", &member, attach, 200),
@@ -169,6 +171,8 @@ fn responses_match_the_openapi_description() {
         ("POST", &"/v1/hosts/b/readmit".to_owned(), Value::Null, 200),
         ("POST", &"/v1/hosts/nobody/readmit".to_owned(), Value::Null, 404),
         ("POST", &"/v1/invitations".to_owned(), json!({ "uses": 2 }), 200),
+        ("POST", &format!("/v1/invitations/{invitation}/withdraw"), Value::Null, 200),
+        ("GET", &"/v1/invitations".to_owned(), Value::Null, 200),
         ("POST", &"/v1/region/statements".to_owned(), json!({}), 200),
         ("POST", &"/v1/region/revocations/confirm".to_owned(), trusted, 409),
         ("POST", &"/v1/drain".to_owned(), json!({ "draining": true }), 200),
