@@ -53,11 +53,13 @@ const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it is stopped; `beside` runs in another thread. If the agent moves to another address, the
 /// program starts again with the arguments `again`.
+///
+/// If this were generic, the whole agent would be compiled in the caller's crate, after each edit to a command.
 pub fn start(
     config: Config,
     log: &LogArgs,
     again: Vec<OsString>,
-    beside: impl FnOnce() + Send + 'static,
+    beside: Box<dyn FnOnce() + Send>,
 ) -> Result<ExitCode, Error> {
     service::exit_on_panic();
     let inherited = Inherited::take_all();

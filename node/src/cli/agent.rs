@@ -39,5 +39,5 @@ pub fn run(args: AgentArgs) -> Result<ExitCode, Error> {
 
     service::starting("finding this host's address");
     let config = last_start::configuration(|find_address| args.config.load_with(find_address))?;
-    start(config, &args.log, std::env::args_os().skip(1).collect(), || {})
+    start(config, &args.log, std::env::args_os().skip(1).collect(), Box::new(|| {}))
 }

@@ -158,10 +158,15 @@ fn run_in_foreground(config: Config, report: Report, mut progress: Progress) -> 
     let log = LogArgs::warnings();
     log.start()?;
     let again = ["agent".to_owned()].into_iter().chain(log.flags()).map(Into::into).collect();
-    process::start(config, &log, again, move || {
-        report.print(&mut progress).unwrap_or_else(|error| output::error(&error));
-        output::note(IN_FOREGROUND);
-    })
+    process::start(
+        config,
+        &log,
+        again,
+        Box::new(move || {
+            report.print(&mut progress).unwrap_or_else(|error| output::error(&error));
+            output::note(IN_FOREGROUND);
+        }),
+    )
 }
 
 /// # Errors
