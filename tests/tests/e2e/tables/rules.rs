@@ -189,7 +189,8 @@ fn nothing_opens_by_accident() {
     let lab = Lab::new("rules-closed");
     let [a, b] = &region(&lab, ["a", "b"], "--subnet 10.9.0.0/24 --rules enforce");
     warren(a, "allow --network shop web db:*").ok();
-    let job = App::start(a, "job", "job", "");
+    // A random address could be one that the other containers ask for.
+    let job = App::start(a, "job", "job", "--address 10.9.0.76");
 
     let (address, is_done) = (std::net::Ipv4Addr::new(10, 9, 0, 77), AtomicBool::new(false));
     let server = b.container("db");
