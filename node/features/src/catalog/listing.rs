@@ -14,7 +14,7 @@ use node_state::host::projection::Readiness;
 use super::description::{ContainerDescription, HealthStatus, Withholding};
 use super::sources::{LabelSource, SourceFault};
 use super::traefik::config::{TraefikConfig, TraefikContainer};
-use super::traefik::separation::added_labels;
+use super::traefik::separation::{added_labels, candidates};
 
 /// The containers in the networks of this host's readers.
 #[derive(Default, PartialEq)]
@@ -112,9 +112,13 @@ impl Listing {
     }
 
     fn separate_hosts(&mut self) {
-        let containers: Vec<_> = self.containers.values().map(ListedContainer::for_traefik).collect();
+        let ids = candidates(self.containers.values().map(ListedContainer::for_traefik));
+        let mut affected: Vec<_> =
+            self.containers.values_mut().filter(|of| ids.contains(&of.description.id)).collect();
+
+        let containers: Vec<_> = affected.iter().map(|container| container.for_traefik()).collect();
         let added = added_labels(&containers);
-        for (container, labels) in self.containers.values_mut().zip(added) {
+        for (container, labels) in affected.iter_mut().zip(added) {
             container.added_labels = labels;
         }
     }

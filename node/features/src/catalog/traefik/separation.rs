@@ -22,6 +22,28 @@ struct ContainerRouter<'a> {
     name: &'a ObjectName,
 }
 
+/// The ids of the containers that define or use a service whose name occurs on several hosts. Only those can need labels. This
+/// looks at one container at a time, because the configurations of all would take megabytes.
+pub(in crate::catalog) fn candidates<'a>(
+    containers: impl Iterator<Item = TraefikContainer<'a>>,
+) -> BTreeSet<String> {
+    struct ServiceUser<'a> {
+        host: &'a HostId,
+        id: &'a str,
+    }
+
+    let mut users = BTreeMap::<ObjectName, Vec<ServiceUser<'_>>>::new();
+    for TraefikContainer { host, description, config, .. } in containers {
+        let used = config.routers.keys().filter_map(|router| config.route_of(router).service);
+        for name in config.services.keys().cloned().chain(used).collect::<BTreeSet<_>>() {
+            users.entry(name).or_default().push(ServiceUser { host, id: &description.id });
+        }
+    }
+
+    users.retain(|_, all| all.iter().any(|user| user.host != all[0].host));
+    users.values().flatten().map(|user| user.id.to_owned()).collect()
+}
+
 /// The labels to add to each container.
 pub(in crate::catalog) fn added_labels(containers: &[TraefikContainer<'_>]) -> Vec<RuntimeLabels> {
     let mut added = vec![RuntimeLabels::new(); containers.len()];
