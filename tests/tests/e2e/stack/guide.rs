@@ -91,7 +91,8 @@ fn the_guide_takes_a_stack_to_two_hosts_and_it_survives_reboots() {
         }
     }
     home.run("docker exec shop-db-1 ls /var/lib/postgresql/orders").ok();
-    prints(&home, "docker exec shop-db-1 nslookup example.com 127.240.0.53 2>&1", "REFUSED");
+    // The host's name server is silent, so this answer is the agent's own.
+    prints(&home, "docker exec shop-db-1 nslookup example.com 127.240.0.53 2>&1", "NXDOMAIN");
     assert!(vps.run("warren network create open --internal").ok().stderr.contains("--forward off"));
     vps.run("cd shop; docker compose up -d app && docker compose exec app nc db 5432 -e true").ok();
     assert_eq!(vps.run("docker ps -aq -f name=db").ok().stdout, "", "`depends_on` starts no second database");
