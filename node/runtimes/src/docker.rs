@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use axum::body::Bytes;
 use axum::extract::{Path as UrlPath, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
@@ -45,6 +45,9 @@ const CONNECTIONS_MAX: usize = 4096;
 const GRACE: Duration = Duration::from_secs(2);
 /// The media type of responses, with the protocol's version.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+/// Docker must keep no idle connection. If it sent a call just as the agent closed one, it would repeat that call without its
+/// body, and the container would not start.
+const HEADERS: [(HeaderName, &str); 2] = [(header::CONTENT_TYPE, MEDIA_TYPE), (header::CONNECTION, "close")];
 
 /// The plugin's server. It stops when dropped.
 pub struct Plugin {
@@ -198,7 +201,7 @@ async fn call(driver: Driver, method: String, body: Bytes) -> Response {
         "IpamDriver.ReleaseAddress" => with(&body, |request| driver.release_address(request)).await,
         _ => match fixed_answer(&method) {
             Some(answer) => Ok(answer),
-            None => return (StatusCode::NOT_FOUND, Json(json!({}))).into_response(),
+            None => return (StatusCode::NOT_FOUND, HEADERS, Json(json!({}))).into_response(),
         },
     };
     respond(&method, answer)
@@ -228,7 +231,7 @@ fn fixed_answer(method: &str) -> Option<Value> {
 
 fn respond(method: &str, answer: Result<Value, Error>) -> Response {
     let answer = answer.unwrap_or_else(|error| error_response(method, error));
-    ([(header::CONTENT_TYPE, MEDIA_TYPE)], Json(answer)).into_response()
+    (HEADERS, Json(answer)).into_response()
 }
 
 /// An error in the protocol's format. Docker shows the text to its user.

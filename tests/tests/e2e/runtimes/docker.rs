@@ -1,6 +1,7 @@
 //! Containers join with `docker run --network`, on real Docker daemons. A crash of one component does not affect the
 //! others.
 
+use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 
@@ -185,6 +186,17 @@ fn docker_shows_the_error_and_a_failed_start_leaves_nothing() {
     refused(&[&create[..], &extra_args, &["x"]].concat(), "--ip-range");
 
     malformed_requests_change_nothing(docker, host);
+    no_connection_stays_idle(docker);
+}
+
+fn no_connection_stays_idle(docker: &Docker) {
+    for method in ["Plugin.Activate", "IpamDriver.RequestAddress", "NetworkDriver.Unknown"] {
+        let mut stream = UnixStream::connect(docker.plugin()).unwrap();
+        write!(stream, "POST /{method} HTTP/1.1\r\nHost: plugin\r\nContent-Length: 0\r\n\r\n").unwrap();
+
+        let response = http::read_response(stream).unwrap();
+        assert!(response.has_header("connection: close"), "{response:?}");
+    }
 }
 
 fn call(docker: &Docker, method: &str, body: &[u8]) -> Value {
