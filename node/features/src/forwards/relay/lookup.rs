@@ -145,7 +145,38 @@ async fn ask_over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use hickory_proto::rr::{RData, Record};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    async fn answer_only_over_tcp(udp: UdpSocket, tcp: TcpListener, address: Ipv4Addr) {
+        let mut bytes = [0; 512];
+        let (length, client) = udp.recv_from(&mut bytes).await.unwrap();
+        let mut reply = Message::from_vec(&bytes[..length]).unwrap();
+        reply.metadata.message_type = MessageType::Response;
+        reply.metadata.truncation = true;
+        udp.send_to(&reply.to_vec().unwrap(), client).await.unwrap();
+
+        let (mut stream, _) = tcp.accept().await.unwrap();
+        assert_eq!(usize::from(stream.read_u16().await.unwrap()), length);
+        stream.read_exact(&mut bytes[..length]).await.unwrap();
+        reply.metadata.truncation = false;
+        reply.add_answer(Record::from_rdata(Name::from_ascii("db.").unwrap(), 5, RData::A(address.into())));
+        let reply = reply.to_vec().unwrap();
+        stream.write_u16(reply.len() as u16).await.unwrap();
+        stream.write_all(&reply).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_truncated_answer_is_fetched_over_tcp() {
+        let tcp = TcpListener::bind("127.0.0.78:0").await.unwrap();
+        let server = tcp.local_addr().unwrap();
+        let address = Ipv4Addr::new(10, 0, 0, 7);
+        tokio::spawn(answer_only_over_tcp(UdpSocket::bind(server).await.unwrap(), tcp, address));
+
+        assert_eq!(query_private(server, "db.").await, Some(vec![address.into()]));
+    }
 
     #[test]
     fn a_known_address_serves_for_three_days_of_silence_without_a_wait() {
