@@ -7,6 +7,10 @@ use std::sync::Arc;
 use node_state::host::model::RuntimeLabels;
 use serde::{Deserialize, Serialize};
 
+/// The label with a container's Compose service.
+pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// The label with a container's Compose project.
+pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// The most that the keys and values of a container's shared labels may take, in bytes.
 pub const LABEL_BYTES_MAX: usize = 16 * 1024;
 /// How many ports of a container are listed. A range can expose thousands, and proxies take the lowest.

@@ -9,11 +9,11 @@ use node_state::finding::{Finding, Impact};
 use node_state::host::projection::Readiness;
 use node_state::text::some_names;
 
+use super::description::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::listing::{ListedContainer, Listing, Omission};
 use super::readers::{members_of, reading_hosts};
 use super::shared::Catalog;
 use super::sources::SourceFault;
-use super::traefik::config::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::traefik::conflicts;
 
 /// Why something is not listed, for people.

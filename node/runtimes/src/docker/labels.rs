@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use gossip::id::{AppId, IdOrName, Name};
 use gossip::record::Discovery;
+use node_features::catalog::description::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use node_features::members::attach::{Balance, MemberSpec, app_of_container};
 use node_state::error::Error;
 use node_state::host::model::RuntimeLabels;
@@ -12,12 +13,6 @@ use crate::spelling;
 
 /// The label with a container's replica number in its Compose service.
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
-
-/// The label with a container's Compose service.
-pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
-
-/// The label with a container's Compose project.
-pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 
 /// The label that is `True` for containers of `docker compose run`.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";

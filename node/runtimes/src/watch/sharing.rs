@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use blake2::{Blake2s256, Digest as _};
 use node_features::catalog::description::{
-    ContainerDescription, ExposedPort, HealthStatus, LABEL_BYTES_MAX, PORTS_MAX, Withholding, label_bytes,
+    COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerDescription, ExposedPort, HealthStatus, LABEL_BYTES_MAX,
+    PORTS_MAX, Withholding, label_bytes,
 };
 use node_features::catalog::{LocalContainer, NamespaceOwner};
 use node_state::config::CatalogSettings;
 use node_state::host::model::{LabelHashes, RuntimeLabels};
 
 use crate::docker::engine::Container;
-use crate::docker::labels::{self, COMPOSE_PROJECT, COMPOSE_SERVICE, IMAGE_LABELS};
+use crate::docker::labels::{self, IMAGE_LABELS};
 
 /// What decides which of a container's labels are shared.
 pub(super) struct LabelSharing<'a> {

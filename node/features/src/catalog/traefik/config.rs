@@ -5,10 +5,8 @@ use std::fmt;
 
 use gossip::id::{AppId, HostId};
 
-use crate::catalog::description::ContainerDescription;
+use crate::catalog::description::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerDescription};
 
-pub(in crate::catalog) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
-pub(in crate::catalog) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const PROTOCOLS: [&str; 3] = ["http", "tcp", "udp"];
 
 /// The name of a router, a service or a middleware.

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use node_state::finding::{Finding, Impact};
 
-use super::config::{COMPOSE_PROJECT, ObjectName, ObjectOptions, TraefikContainer, TraefikRoute, comparable};
+use super::config::{ObjectName, ObjectOptions, TraefikContainer, TraefikRoute, comparable};
+use crate::catalog::description::COMPOSE_PROJECT;
 
 /// The options that decide which of two routers gets a request.
 const MATCHING_OPTIONS: [&str; 4] = ["rule", "entrypoints", "priority", "tls"];
