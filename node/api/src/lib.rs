@@ -4,7 +4,7 @@
 //! Its handlers translate between HTTP and the features, and never change the kernel or the journal themselves. [`client`] is
 //! the other end, for commands and plugins.
 
-#![allow(missing_docs)]
+#![allow(missing_docs, reason = "public only for the crates of `node`")]
 
 pub mod client;
 mod connections;
@@ -15,7 +15,7 @@ mod page;
 mod problem;
 mod public;
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, reason = "only tests use it")]
 pub mod reference;
 mod routes;
 pub(crate) mod runtime_networks;

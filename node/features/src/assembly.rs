@@ -4,7 +4,7 @@ mod features;
 #[cfg(test)]
 mod finding_tests;
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, reason = "only tests use it")]
 pub mod fixtures;
 mod host_facts;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! They never allocate an address or build a member: the features do that.
 
-#![allow(missing_docs)]
+#![allow(missing_docs, reason = "public only for the crates of `node`")]
 
 pub mod cdi;
 pub mod cni;

@@ -5,7 +5,7 @@ mod file;
 mod lists;
 mod orchestrators;
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, reason = "only tests use it")]
 pub mod reference;
 mod relay;
 mod sources;

@@ -8,7 +8,7 @@ pub mod config;
 pub mod error;
 pub mod finding;
 pub mod host;
-#[allow(missing_docs)]
+#[allow(missing_docs, reason = "public only for the crates of `node`")]
 pub mod metrics;
-#[allow(missing_docs)]
+#[allow(missing_docs, reason = "public only for the crates of `node`")]
 pub mod text;

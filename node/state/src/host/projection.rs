@@ -210,7 +210,7 @@ pub fn dns_names(domain: &str, process: &str, ordinal: Option<u32>) -> Vec<Strin
 }
 
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, reason = "only tests use it")]
 pub mod fixtures;
 #[cfg(test)]
 mod renewal_tests;
