@@ -17,9 +17,10 @@ use tests::{Container, Host, Lab};
 use self::stub_hosts::{Size, StubHosts};
 use crate::report::Row;
 
-/// The measured regions, each with its memory target in MB. Their networks have 1,000 members, which is close to the
-/// limit.
-const REGIONS: [(Size, f64); 2] = [
+/// The measured regions, each with its memory target in MB. The networks of the large ones have 1,000 members, which
+/// is close to the limit.
+const REGIONS: [(Size, f64); 3] = [
+    (Size { hosts: 3, members: 10, networks: 1, interval: Duration::from_millis(500) }, 50.0),
     (Size { hosts: 100, members: 10, networks: 5, interval: Duration::from_millis(500) }, 50.0),
     (Size { hosts: 1000, members: 10, networks: 2, interval: Duration::from_secs(1) }, 150.0),
 ];
@@ -52,7 +53,9 @@ pub fn idle(state: &Path) -> io::Result<Vec<Row>> {
         }
     }
     if rows.is_empty() {
-        return Err(io::Error::other("the agent benchmark has two region sizes: set HOSTS to 100 or 1000"));
+        return Err(io::Error::other(
+            "the agent benchmark has three region sizes: set HOSTS to 3, 100 or 1000",
+        ));
     }
     Ok(rows)
 }
