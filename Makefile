@@ -29,7 +29,7 @@ help: ## this list
 
 demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leaves them running
 	@.ci/deps demo
-	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 5 minutes on two cores."
+	@[ -e target/debug/warren-demo ] || echo "Building warren: the first build takes about 7 minutes on two cores."
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo $(if $(filter-out 0,$(KEEP)),--keep)
 
