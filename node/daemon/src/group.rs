@@ -8,12 +8,18 @@ use node_state::config::Config;
 use node_state::finding::Finding;
 
 /// A file in the run directory that exists while the socket is shared. Under systemd the socket outlives the agent, and an
-/// operator may have shared it through its unit, so an agent takes back only what an agent has granted.
+/// operator may have shared it through its unit, so an agent takes back only what warren has granted.
 pub const GRANTED: &str = "group-granted";
 
 /// Gives the socket to the configured group, or back to root. Returns what is wrong: the agent works without the group.
 pub(super) fn share_socket(config: &Config) -> Option<Finding> {
-    let error = withdraw(config).and_then(|()| grant(config)).err()?;
+    // A user's container may be starting, so a group that keeps its access must not lose it for a moment.
+    let applied = match &config.api_group {
+        Some(group) => grant(config, group).or_else(|error| withdraw(config).and(Err(error))),
+        None => withdraw(config),
+    };
+
+    let error = applied.err()?;
     let what = format!("cannot apply `api.group` to the agent's socket: {error}");
     let fix = "create the group or correct the setting, and run `systemctl restart warren`";
     Some(Finding::warning("group-unusable", config.socket().display(), what, fix))
@@ -28,8 +34,7 @@ fn withdraw(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
-fn grant(config: &Config) -> io::Result<()> {
-    let Some(group) = &config.api_group else { return Ok(()) };
+fn grant(config: &Config, group: &str) -> io::Result<()> {
     let id = group_id(group)?;
 
     fs::write(config.run_dir.join(GRANTED), "")?;
