@@ -5,6 +5,7 @@ mod image;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
+use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -12,6 +13,7 @@ use gossip::id::{AppId, IdOrName, NetworkId};
 use node_api::client::{Client, container_path, member_path};
 use node_features::members::attach::{AttachOptions, Netns, app_of_container};
 use node_state::error::Error;
+use node_state::text::printable;
 use serde::Deserialize;
 
 use super::hints::Caller;
@@ -70,7 +72,18 @@ impl State {
 
 /// Attaches or detaches the container. The state indicates which hook this is.
 pub fn run(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
-    handle(client, args).map_err(|error| Caller::Hook.reword(error))
+    handle(client, args).map_err(|error| Caller::Hook.reword(error)).inspect_err(log_to_system)
+}
+
+/// crun shows its user only a hook's exit code.
+fn log_to_system(error: &Error) {
+    // The facility `user` and the severity `error`, in the format of RFC 3164.
+    let line = format!("<11>warren-hook[{}]: {}", std::process::id(), printable(&error.one_line()));
+    if let Ok(socket) = UnixDatagram::unbound()
+        && socket.set_nonblocking(true).is_ok()
+    {
+        _ = socket.send_to(line.as_bytes(), "/dev/log");
+    }
 }
 
 fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {

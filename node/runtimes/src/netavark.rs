@@ -17,7 +17,7 @@ use node_api::MemberRow;
 use node_api::client::{Client, container_path};
 use node_features::members::attach::NEEDS_BRIDGE;
 use node_features::members::attach::{AttachOptions, AttachResponse, Netns};
-use node_state::error::Error;
+use node_state::error::{Error, ErrorKind};
 use node_state::host::projection;
 use serde_json::{Map, Value, json};
 
@@ -59,7 +59,7 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
         _ => Ok(()),
     };
     let read = read.map_err(|e| Error::failed(format!("standard input: {e}")));
-    match read.and_then(|()| answer(&client, &arguments, &text)).map_err(|e| Caller::Podman.reword(e)) {
+    match read.and_then(|()| answer(&client, &arguments, &text)).map_err(for_podman) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(answer)) => {
             print(&answer.to_string());
@@ -70,6 +70,16 @@ pub fn run(print: impl Fn(&str)) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn for_podman(error: Error) -> Error {
+    // Rootless Podman runs its network plugins with a /run of their own.
+    let is_rootless = std::env::var_os("_CONTAINERS_ROOTLESS_UID").is_some_and(|user| user != "0");
+    if is_rootless && error.kind == ErrorKind::NoAgent {
+        return Error::invalid("rootless Podman hides the agent's socket from network plugins")
+            .hint("join with `--annotation warren.network=NETWORK` instead of --network");
+    }
+    Caller::Podman.reword(error)
 }
 
 fn answer(client: &Client, arguments: &[&str], text: &str) -> Result<Option<Value>, Error> {
