@@ -69,9 +69,7 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
     let is_set_up = ConfigDocument::read(Path::new(DEFAULT_PATH))
         .map_or(true, |settings| settings.has("region"))
         || Path::new(DEFAULT_STATE_DIR).exists();
-    if args.uninstall {
-        program::check_removable()?;
-    }
+    let binary = if args.uninstall { Some(program::removable()?) } else { None };
 
     let mut down = if args.keep_state && is_set_up {
         switch_off(args, &log, &mut progress)?
@@ -83,11 +81,13 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
         return Err(Error::not_found("this host is not in a region").hint("`warren up` starts one"));
     };
     // The repair of a leftover may need the binary.
-    if args.uninstall && down.leftovers.is_empty() {
+    if let Some(binary) = &binary
+        && down.leftovers.is_empty()
+    {
         let records = disconnections::directory(&config_or_defaults()?.state_dir);
         gone(std::fs::remove_dir_all(&records))
             .map_err(|error| Error::failed(format!("cannot remove {}: {error}", records.display())))?;
-        program::remove()?;
+        program::remove(binary)?;
         down.summary.push("warren is uninstalled.".to_owned());
     }
 

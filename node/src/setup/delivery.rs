@@ -106,7 +106,8 @@ impl Delivery {
         may_downgrade: bool,
         note: fn(&str),
     ) -> Result<Delivery, Error> {
-        let (name, path) = (shell.name.clone(), shell.run(&script_command(FIND_PROGRAM, ""))?.stdout);
+        let name = shell.name.clone();
+        let path = find_program(shell)?;
         let before = Some(shell.run(&format!("{} version", quote(&path)))?.stdout)
             .filter(|line| release(line).is_some());
         // The machine may have the same commit for another architecture.
@@ -143,7 +144,11 @@ impl Delivery {
                     .hint("install the package of this version there, and run this command again"));
             }
         }
-        let other = machine.agent.as_ref().filter(|agent| !agent.to_string_lossy().starts_with(&path));
+        // On Fedora CoreOS, /usr/local is a link.
+        let directory = shell.run(&format!("cd \"$(dirname {})\" && pwd -P", quote(&path)))?.stdout;
+        let resolved = Path::new(&directory).join(Path::new(&path).file_name().unwrap_or_default());
+        let resolved = resolved.to_string_lossy();
+        let other = machine.agent.as_ref().filter(|agent| !agent.to_string_lossy().starts_with(&*resolved));
         if let Some(other) = other.filter(|_| waiting.is_some()) {
             return Err(Error::conflict(format!(
                 "the agent on {name} runs from {}, not from {path}",
@@ -161,6 +166,11 @@ impl Delivery {
         let moved = shell.run(&format!("sync {new}; mv -f {new} {path} && sync \"$(dirname {path})\""))?;
         if moved.code == 0 { Ok(()) } else { Err(failure(shell, &moved)) }
     }
+}
+
+fn find_program(shell: &mut Shell) -> Result<String, Error> {
+    let found = shell.run(&script_command(&format!("{FIND_PROGRAM}find_program"), ""))?;
+    if found.code == 0 { Ok(found.stdout) } else { Err(failure(shell, &found)) }
 }
 
 /// The release in the output of `warren version`. A release candidate counts as its release.

@@ -7,6 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use node_agent::store::{create_directories, create_directory, gone, sync_name, write_whole};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 
 /// A list of paths, one per line.
 pub struct InstalledFiles {
@@ -82,6 +83,12 @@ impl InstalledFiles {
         }
         Ok(())
     }
+}
+
+/// How the file system is mounted that has this path, or would get it.
+pub fn mount_flags(path: &Path) -> StatVfsMountFlags {
+    let file_system = path.ancestors().find_map(|path| statvfs(path).ok());
+    file_system.map_or(StatVfsMountFlags::empty(), |file_system| file_system.f_flag)
 }
 
 #[cfg(test)]

@@ -175,11 +175,13 @@ impl Addition<'_> {
         Err(Error::unavailable(message).hint(hint))
     }
 
-    /// What has become of the machine's binary, unless it had none.
+    /// What has become of the machine's binary, unless it is new and in the usual place.
     pub(super) fn summary(&self, was_member: bool) -> Option<String> {
-        let Delivery { before, waiting, machine, .. } = &self.delivery;
-        let before = before.as_ref()?;
+        let Delivery { before, waiting, machine, path } = &self.delivery;
         let name = &self.shell.name;
+        let Some(before) = before else {
+            return (!path.starts_with("/usr/")).then(|| format!("On {name}, warren is {path}."));
+        };
 
         if let Some((_, new)) = waiting {
             return Some(format!("Replaced {before} on {name} by {new}."));

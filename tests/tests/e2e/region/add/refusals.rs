@@ -34,8 +34,10 @@ fn each_obstacle_is_named_and_leaves_the_machine_as_it_was() {
     a.run("{ cat /bin/true; yes 'touch /injected' | head -c 3000000; } >/lines").ok();
     refuses("pi@192.0.2.2 --binary /lines", 1, &["No space left on device"]);
     b.run("mount -o remount,ro /usr/local/bin").ok();
-    refuses("pi@192.0.2.2 --binary /lines", 1, &["Read-only file system"]);
-    b.run("umount /usr/local/bin").ok();
+    let others = "/opt/bin /var/lib/warren-bin";
+    b.run(&format!("for dir in {others}; do mkdir -p $dir; mount -t tmpfs -o noexec data $dir; done")).ok();
+    refuses("pi@192.0.2.2 --binary /lines", 1, &["read-only, or mounted with noexec"]);
+    b.run(&format!("umount /usr/local/bin {others}")).ok();
     let cut = "-o 'ProxyCommand=sh -c \"dd bs=4096 count=300 | busybox nc %h %p\"'";
     refuses(&format!("pi@192.0.2.2 -- {cut}"), 7, &["has broken", "again"]);
 
