@@ -71,9 +71,10 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     args.choices.check_limit(token.as_ref(), &config)?;
     orchestrators::choose(&args.kubernetes, &mut settings)?;
     let files = InstalledFiles::new(&config.state_dir);
-    if systemd::is_running() && !systemd::is_packaged(&files) {
-        program::check(&files)?;
+    if systemd::is_running() {
+        systemd::check(&files)?;
     }
+    settings.check_writable()?;
     systemd::stop_failing(&mut progress)?;
     if !is_agent_running(&config) {
         check_gossip_port(&config, None)?;
@@ -129,7 +130,7 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         let is_installed = systemd::install(&files, &mut progress)?;
         report.has_changed |= systemd::start(has_changed || is_installed, &mut progress)?;
     } else {
-        install_plugins(&files);
+        install_plugins(&files, &progress);
         if has_changed || !is_agent_running(&config) {
             running.stop(&config, &mut progress)?;
             report.has_changed = true;
@@ -144,12 +145,15 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
 
 /// Installs the plugins and the hook on a machine without systemd. A failure is only reported, because the agent and
 /// Docker work without them.
-fn install_plugins(files: &InstalledFiles) {
+fn install_plugins(files: &InstalledFiles, progress: &Progress) {
     if systemd::is_packaged(files) || !runtimes::is_any_present() {
         return;
     }
-    if let Err(error) = program::install(files).and_then(|(program, _)| runtimes::install(files, &program)) {
-        output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {}", error.one_line()));
+    match program::install(files) {
+        Ok((program, _)) => runtimes::install(files, &program, progress),
+        Err(error) => {
+            output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {}", error.one_line()))
+        }
     }
 }
 

@@ -104,6 +104,18 @@ impl ConfigDocument {
         self.document.to_string() != self.saved.as_deref().unwrap_or_default()
     }
 
+    /// Fails if the changes so far could not be saved.
+    pub fn check_writable(&self) -> Result<(), Error> {
+        if self.has_changed() && super::files::is_read_only(&self.path) {
+            return Err(Error::failed(format!(
+                "cannot write {}: Read-only file system",
+                self.path.display()
+            ))
+            .hint("make its directory writable, for example as a link into /var/lib, and run this again"));
+        }
+        Ok(())
+    }
+
     /// Writes the file if it has changed, or removes it if nothing is left in it. Returns whether it has changed.
     pub fn save(&mut self) -> Result<bool, Error> {
         let text = self.document.to_string();

@@ -62,6 +62,10 @@ impl InstalledFiles {
 
     /// Adds a path to the list before the file is created, so that a crash cannot leave an unlisted file behind.
     fn claim(&self, path: &Path) -> io::Result<()> {
+        if path.parent().is_some_and(is_read_only) {
+            return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+        }
+
         self.has_written.set(true);
         if !self.is_own(path) {
             // A host with an operator's certificates has no state directory before the agent's first start.
@@ -89,6 +93,11 @@ impl InstalledFiles {
 pub fn mount_flags(path: &Path) -> StatVfsMountFlags {
     let file_system = path.ancestors().find_map(|path| statvfs(path).ok());
     file_system.map_or(StatVfsMountFlags::empty(), |file_system| file_system.f_flag)
+}
+
+/// Whether not even root can write to this path.
+pub fn is_read_only(path: impl AsRef<Path>) -> bool {
+    mount_flags(path.as_ref()).contains(StatVfsMountFlags::RDONLY)
 }
 
 #[cfg(test)]

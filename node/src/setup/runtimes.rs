@@ -1,19 +1,15 @@
 //! Registers this binary with container runtimes that run external programs: CNI plugins, netavark drivers and OCI
 //! hooks. Docker and Podman's API need no registration.
 
-use std::io;
 use std::path::Path;
 
-use node_state::error::Error;
+use super::files::{InstalledFiles, is_read_only};
+use super::progress::Progress;
 
-use super::files::InstalledFiles;
-
-/// The runtimes' directories, and the plugin link to create in each.
-const PLUGINS: [(&str, &str); 3] = [
-    ("/opt/cni/bin", "/opt/cni/bin/warren"),
-    ("/usr/lib/cni", "/usr/lib/cni/warren"),
-    (CONTAINERS, "/usr/local/lib/netavark/warren"),
-];
+const CNI_DIRECTORIES: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
+const NETAVARK_DIRECTORY: &str = "/usr/local/lib/netavark";
+/// For a read-only /usr. This location requires `netavark_plugin_dirs` in containers.conf.
+const ETC_NETAVARK_DIRECTORY: &str = "/etc/containers/netavark";
 /// The configuration directory of Podman and CRI-O.
 const CONTAINERS: &str = "/etc/containers";
 /// Where the hook file is installed. By default, Podman reads hooks only from this directory.
@@ -25,26 +21,56 @@ const HOOK: &str = include_str!("../../dist/hooks.d/warren.json");
 
 /// Whether this machine has a runtime that needs a link or a hook.
 pub fn is_any_present() -> bool {
-    PLUGINS.iter().any(|(directory, _)| Path::new(directory).exists())
+    CNI_DIRECTORIES.iter().chain([&CONTAINERS]).any(|directory| Path::new(directory).exists())
 }
 
-/// Installs links and hooks for the runtimes on this machine.
-pub fn install(files: &InstalledFiles, program: &Path) -> Result<(), Error> {
-    write(files, program)
-        .map_err(|error| Error::failed(format!("cannot install plugins for container runtimes: {error}")))
-}
-
-fn write(files: &InstalledFiles, program: &Path) -> io::Result<()> {
-    for (directory, link) in PLUGINS {
+/// Installs links and hooks for the runtimes on this machine. A failure gets only a note, because the other runtimes work.
+pub fn install(files: &InstalledFiles, program: &Path, progress: &Progress) {
+    for directory in CNI_DIRECTORIES {
         if Path::new(directory).exists() {
-            files.link(program, Path::new(link))?;
+            link(files, program, directory, progress);
         }
     }
-    let hook = HOOK.replace("/usr/bin/warren", &program.display().to_string());
-    let is_writable = rustix::fs::access("/usr/share", rustix::fs::Access::WRITE_OK).is_ok();
-    let path = Path::new(if is_writable { HOOK_PATH } else { ETC_HOOK_PATH });
-    if Path::new(CONTAINERS).exists() && !files.is_foreign(path) {
-        files.write(path, hook.as_bytes(), 0o644)?;
+    if !Path::new(CONTAINERS).exists() {
+        return;
     }
-    Ok(())
+
+    if is_read_only(NETAVARK_DIRECTORY) {
+        link(files, program, ETC_NETAVARK_DIRECTORY, progress);
+        progress.note(&format!(
+            "/usr is read-only, so Podman's networks need `netavark_plugin_dirs = [\"{ETC_NETAVARK_DIRECTORY}\"]` under \
+             [network] in /etc/containers/containers.conf"
+        ));
+    } else {
+        link(files, program, NETAVARK_DIRECTORY, progress);
+    }
+    install_hook(files, program, progress);
+}
+
+fn link(files: &InstalledFiles, program: &Path, directory: &str, progress: &Progress) {
+    if let Err(error) = files.link(program, &Path::new(directory).join("warren")) {
+        progress.note(&format!(
+            "cannot add warren to the plugins in {directory}: {error}. To use their runtime, link {} into another of its \
+             plugin directories",
+            program.display()
+        ));
+    }
+}
+
+fn install_hook(files: &InstalledFiles, program: &Path, progress: &Progress) {
+    let path = if is_read_only(HOOK_PATH) { ETC_HOOK_PATH } else { HOOK_PATH };
+    if files.is_foreign(Path::new(path)) {
+        return;
+    }
+
+    let hook = HOOK.replace("/usr/bin/warren", &program.display().to_string());
+    if let Err(error) = files.write(Path::new(path), hook.as_bytes(), 0o644) {
+        progress
+            .note(&format!("cannot write {path}, so Podman ignores the annotation warren.network: {error}"));
+    } else if path == ETC_HOOK_PATH {
+        progress.note(
+            "/usr is read-only, so Podman's annotations need `hooks_dir = [\"/etc/containers/oci/hooks.d\"]` under [engine] in \
+             /etc/containers/containers.conf",
+        );
+    }
 }

@@ -11,7 +11,7 @@ use node_state::config::DEFAULT_ENGINE_SOCKET;
 use node_state::error::Error;
 use node_state::text::one_line;
 
-use super::files::InstalledFiles;
+use super::files::{InstalledFiles, is_read_only};
 use super::pause;
 use super::progress::Progress;
 use super::units::{self, UNITS};
@@ -44,6 +44,19 @@ pub fn is_packaged(files: &InstalledFiles) -> bool {
     services().iter().any(|service| files.is_foreign(service))
 }
 
+/// Fails if [`install`] or [`start`] would, for a reason that is known before the host spends its token.
+pub fn check(files: &InstalledFiles) -> Result<(), Error> {
+    if is_read_only(OWN_UNITS) && !is_agent("is-enabled") {
+        let program = std::env::current_exe().unwrap_or_default();
+        return Err(Error::failed(format!("cannot install warren's services: {OWN_UNITS} is read-only")).hint(format!(
+            "add the files of `warren write-units DIRECTORY --program {}` to this system's configuration, enable \
+             warren.service there, and run this again",
+            program.display()
+        )));
+    }
+    if is_packaged(files) { Ok(()) } else { program::check(files) }
+}
+
 /// Installs the units. Also installs a copy of this binary if systemd cannot run it from its current location. The
 /// units of `make install` are only updated, and those of a package are left alone. Returns whether anything changed.
 ///
@@ -56,9 +69,14 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
     let (program, mut has_changed) = program::install(files)?;
     for unit in UNITS {
         let path = Path::new(OWN_UNITS).join(unit.name);
-        has_changed |= write(files, &path, unit.text(&program).as_bytes(), 0o644)?;
+        match write(files, &path, unit.text(&program).as_bytes(), 0o644) {
+            Ok(is_new) => has_changed |= is_new,
+            // The old units still work.
+            Err(error) if is_read_only(OWN_UNITS) => progress.note(&error.message),
+            Err(error) => return Err(error),
+        }
     }
-    runtimes::install(files, &program)?;
+    runtimes::install(files, &program, progress);
     if has_changed {
         systemctl(&["daemon-reload"], progress, STARTING)?;
     }
@@ -121,8 +139,10 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<bool, Error> {
     }
 
     let was_started = is_agent("is-enabled") && is_agent("is-active");
-    systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
-    sync_links()?;
+    if !is_read_only(OWN_UNITS) {
+        systemctl(&["enable", "--quiet", "warren.service"], progress, STARTING)?;
+        sync_links()?;
+    }
     let verb = if restart { "restart" } else { "start" };
     if let Err(error) = systemctl(&[verb, "warren.service"], progress, STARTING) {
         return Err(last_error().unwrap_or(error.hint("`warren status` shows the cause")));
