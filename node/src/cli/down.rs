@@ -143,11 +143,16 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     let reaches_region = membership.reaches_region(&config);
     membership.end(&config, progress)?;
     let region_informed = reaches_region || membership.is_alone(&config);
-    let down = clear_host(&config, networks, ResetScope::Everything, log, progress)?;
+    let mut down = clear_host(&config, networks, ResetScope::Everything, log, progress)?;
 
     settings.remove_own();
-    settings.save()?;
-    remove_state(&config)?;
+    if settings.check_writable().is_ok() {
+        settings.save()?;
+    } else {
+        down.leftovers
+            .push(format!("{DEFAULT_PATH} is read-only: remove its lines that `warren up` has marked"));
+    }
+    remove_state(&config, progress)?;
     if deletes_ca_key {
         output::note(&format!(
             "deleted {}, the key of the region's CA; if the other hosts stay, copy its backup to one of them",
@@ -197,13 +202,28 @@ fn clear_host(
     leftovers.extend(firewall::close(&config.state_dir));
     reset?;
 
-    let files = InstalledFiles::new(&config.state_dir);
-    if systemd::is_running() && systemd::is_installed() {
-        systemd::uninstall(&files, progress)?;
-    } else {
-        files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
-    }
+    leftovers.extend(remove_services_and_plugins(config, progress)?);
     Ok(HostDown { disconnected: networks.disconnected, leftovers, ..HostDown::default() })
+}
+
+/// Returns what is left, each with its repair.
+fn remove_services_and_plugins(config: &Config, progress: &mut Progress) -> Result<Vec<String>, Error> {
+    let mut leftovers = Vec::new();
+    let has_units = systemd::is_running() && systemd::is_installed();
+    if has_units {
+        leftovers.extend(systemd::disable(progress)?);
+    }
+
+    let files = InstalledFiles::new(&config.state_dir);
+    for file in files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))? {
+        leftovers
+            .push(format!("{} is read-only: remove it when you next change this system", file.display()));
+    }
+
+    if has_units {
+        systemd::reload(progress)?;
+    }
+    Ok(leftovers)
 }
 
 /// A package must be removable with a broken configuration, and with none.

@@ -78,14 +78,20 @@ impl InstalledFiles {
         path.parent().map_or(Ok(()), |directory| create_directories(directory, 0o755))
     }
 
-    /// Removes all listed files, and then the list itself.
-    pub fn remove_all(&self) -> io::Result<()> {
+    /// Removes all listed files, and then the list itself. Returns those that stay, because their directory is read-only.
+    pub fn remove_all(&self) -> io::Result<Vec<PathBuf>> {
+        let mut kept = Vec::new();
         // On a read-only file system, even the removal of a missing file fails.
         for path in self.paths().iter().chain([&self.list]).filter(|path| path.symlink_metadata().is_ok()) {
+            if path.parent().is_some_and(is_read_only) {
+                kept.push(path.clone());
+                continue;
+            }
+
             let removed = gone(fs::remove_file(path)).and_then(|()| sync_name(path));
             removed.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
         }
-        Ok(())
+        Ok(kept)
     }
 }
 

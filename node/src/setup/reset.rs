@@ -19,6 +19,8 @@ use node_state::error::Error;
 use node_state::host::model::ItemId;
 use node_state::host::projection;
 
+use super::progress::Progress;
+
 /// How much of the journal a reset removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ResetScope {
@@ -98,13 +100,17 @@ fn clear(run_dir: &Path) -> io::Result<()> {
     }
     gone(std::fs::remove_dir(run_dir.join("netns")))?;
     match std::fs::remove_dir(run_dir) {
-        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::ResourceBusy) =>
+        {
+            Ok(())
+        }
         result => gone(result),
     }
 }
 
 /// Removes certificates, keys and the agent's state. Keeps a custom state directory, which may contain unrelated files.
-pub fn remove_state(config: &Config) -> Result<(), Error> {
+pub fn remove_state(config: &Config, progress: &Progress) -> Result<(), Error> {
     let dir = &config.state_dir;
     let next_key = super::host_key::next_path(&Tls::in_state_dir(dir));
     let Tls { ca, cert, key, .. } = Tls::in_state_dir(dir);
@@ -114,9 +120,13 @@ pub fn remove_state(config: &Config) -> Result<(), Error> {
             .map_err(|e| Error::failed(format!("cannot remove {}: {e}", file.display())))?;
     }
     if dir == Path::new(DEFAULT_STATE_DIR) {
-        gone(std::fs::remove_dir_all(dir))
-            .and_then(|()| sync_name(dir))
-            .map_err(|e| Error::failed(format!("cannot remove {}: {e}", dir.display())))?;
+        match gone(std::fs::remove_dir_all(dir)).and_then(|()| sync_name(dir)) {
+            Ok(()) => {}
+            Err(_) if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none()) => {
+                progress.note(&format!("{} is empty now, and stays because it is a mount", dir.display()));
+            }
+            Err(error) => return Err(Error::failed(format!("cannot remove {}: {error}", dir.display()))),
+        }
     }
     Ok(())
 }

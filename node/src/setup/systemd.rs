@@ -174,15 +174,25 @@ pub fn stop(progress: &mut Progress) -> Result<(), Error> {
     )
 }
 
-/// Disables the units, and removes the files that [`install`] has created.
-///
-/// # Errors
-/// A systemctl command fails, or a file cannot be removed.
-pub fn uninstall(files: &InstalledFiles, progress: &mut Progress) -> Result<(), Error> {
+/// Stops the units for good. Returns what is left to do if they cannot be disabled.
+pub fn disable(progress: &mut Progress) -> Result<Option<String>, Error> {
+    if is_read_only(OWN_UNITS) {
+        stop(progress)?;
+        systemctl(&["stop", "warren-engine.socket"], progress, STOPPING)?;
+        return Ok(Some(format!(
+            "{OWN_UNITS} is read-only, so warren's units would start at the next boot: remove them from this system's \
+             configuration"
+        )));
+    }
+
     systemctl(&["disable", "--quiet", "--now", "warren.service"], progress, STOPPING)?;
     sync_links()?;
     systemctl(&["stop", "warren-engine.socket"], progress, STOPPING)?;
-    files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))?;
+    Ok(None)
+}
+
+/// Makes systemd forget the units that were removed.
+pub fn reload(progress: &mut Progress) -> Result<(), Error> {
     systemctl(&["daemon-reload"], progress, STOPPING)
 }
 
