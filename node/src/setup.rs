@@ -6,6 +6,7 @@ pub(crate) mod delivery;
 pub(crate) mod files;
 pub(crate) mod firewall;
 pub(crate) mod host_key;
+pub(crate) mod init;
 pub(crate) mod inspection;
 pub(crate) mod join;
 pub(crate) mod membership;
@@ -19,9 +20,7 @@ pub(crate) mod reset;
 pub(crate) mod routes;
 pub(crate) mod runtimes;
 pub(crate) mod ssh;
-pub(crate) mod systemd;
 pub(crate) mod turn;
-pub(crate) mod units;
 pub(crate) mod via;
 
 #[expect(clippy::disallowed_methods, reason = "commands poll the agent without an async runtime")]

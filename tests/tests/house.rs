@@ -110,7 +110,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/features/src/forwards/launch.rs",
                 "node/src/setup/firewall.rs",
                 "node/src/setup/ssh.rs",
-                "node/src/setup/systemd.rs",
+                "node/src/setup/init/",
                 "node/runtimes/src/docker/connections.rs",
                 "node/runtimes/src/orchestrators/kubernetes/kubeconfig.rs",
                 "node/runtimes/src/orchestrators/nomad/outside.rs",

@@ -20,10 +20,11 @@ use super::output::{self, Output};
 use super::up::require_root;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
+use crate::setup::init::systemd;
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
-use crate::setup::{firewall, orchestrators, program, systemd};
+use crate::setup::{firewall, orchestrators, program};
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use node_state::error::Error;
 
-use crate::setup::units::UNITS;
+use crate::setup::init::units::UNITS;
 
 #[derive(Debug, clap::Args)]
 pub struct WriteUnitsArgs {

@@ -16,7 +16,8 @@ use node_state::error::Error;
 
 use super::output::{self, Output};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::{host_key, join, orchestrators, program, runtimes, systemd, turn, via};
+use crate::setup::init::systemd;
+use crate::setup::{host_key, join, orchestrators, program, runtimes, turn, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;

@@ -19,8 +19,9 @@ use serde::{Deserialize, Serialize};
 
 use super::config_document::ConfigDocument;
 use super::firewall::Firewall;
+use super::host_key;
+use super::init::systemd;
 use super::membership::{Membership, is_agent_running};
-use super::{host_key, systemd};
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]

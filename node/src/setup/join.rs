@@ -20,11 +20,11 @@ use tokio::time::timeout;
 use super::choices::{Choices, check_vxlan_port, has_operators_certificate};
 use super::config_document::ConfigDocument;
 use super::host_key;
+use super::init::systemd;
 use super::membership::Membership;
 use super::pending::PendingStep;
 use super::progress::Progress;
 use super::routes::{self, Obstacle};
-use super::systemd;
 use super::via::Via;
 
 /// Reads a token, from standard input if the text is `-`.

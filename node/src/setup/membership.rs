@@ -15,9 +15,9 @@ use node_state::config::Config;
 use node_state::error::Error;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::init::systemd;
 use super::pause;
 use super::progress::Progress;
-use super::systemd;
 
 /// How long an agent may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,7 +10,8 @@ use node_state::text::without_secrets;
 use serde_json::{Value, json};
 
 use super::checks::CheckResult;
-use crate::setup::{delivery, systemd};
+use crate::setup::delivery;
+use crate::setup::init::systemd;
 
 /// The parts of the API that the report quotes.
 const ROUTES: [&str; 7] = ["status", "hosts", "networks", "members", "region", "findings", "events"];

@@ -11,11 +11,11 @@ use node_state::config::DEFAULT_ENGINE_SOCKET;
 use node_state::error::Error;
 use node_state::text::one_line;
 
-use super::files::{InstalledFiles, is_read_only};
-use super::pause;
-use super::progress::Progress;
 use super::units::{self, UNITS};
-use super::{program, runtimes};
+use crate::setup::files::{InstalledFiles, is_read_only};
+use crate::setup::pause;
+use crate::setup::progress::Progress;
+use crate::setup::{program, runtimes};
 
 /// The directory for units that an administrator installs.
 const OWN_UNITS: &str = "/etc/systemd/system";

@@ -13,22 +13,25 @@ pub struct UnitFile {
 
 /// The fallback's script lies beside the units, because /usr may be read-only.
 pub const UNITS: [UnitFile; 7] = [
-    UnitFile { name: "warren-fallback.sh", packaged_text: include_str!("../../dist/fallback") },
+    UnitFile { name: "warren-fallback.sh", packaged_text: include_str!("../../../dist/fallback") },
     UnitFile {
         name: "warren-fallback.service",
-        packaged_text: include_str!("../../dist/warren-fallback.service"),
+        packaged_text: include_str!("../../../dist/warren-fallback.service"),
     },
     UnitFile {
         name: "warren-start-check.service",
-        packaged_text: include_str!("../../dist/warren-start-check.service"),
+        packaged_text: include_str!("../../../dist/warren-start-check.service"),
     },
-    UnitFile { name: "warren.service", packaged_text: include_str!("../../dist/warren.service") },
-    UnitFile { name: "warren.socket", packaged_text: include_str!("../../dist/warren.socket") },
+    UnitFile { name: "warren.service", packaged_text: include_str!("../../../dist/warren.service") },
+    UnitFile { name: "warren.socket", packaged_text: include_str!("../../../dist/warren.socket") },
     UnitFile {
         name: "warren-engine.service",
-        packaged_text: include_str!("../../dist/warren-engine.service"),
+        packaged_text: include_str!("../../../dist/warren-engine.service"),
     },
-    UnitFile { name: "warren-engine.socket", packaged_text: include_str!("../../dist/warren-engine.socket") },
+    UnitFile {
+        name: "warren-engine.socket",
+        packaged_text: include_str!("../../../dist/warren-engine.socket"),
+    },
 ];
 
 const PACKAGED_START: &str = "ExecStart=/usr/bin/warren ";
