@@ -20,7 +20,7 @@ use super::output::{self, Output};
 use super::up::require_root;
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::files::InstalledFiles;
-use crate::setup::init::systemd;
+use crate::setup::init::{self, openrc, systemd};
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
@@ -213,6 +213,8 @@ fn remove_services_and_plugins(config: &Config, progress: &mut Progress) -> Resu
     let has_units = systemd::is_running() && systemd::is_installed();
     if has_units {
         leftovers.extend(systemd::disable(progress)?);
+    } else if openrc::is_installed() {
+        openrc::disable()?;
     }
 
     let files = InstalledFiles::new(&config.state_dir);
@@ -252,8 +254,8 @@ fn disconnect_and_stop(
         }
         block_on(networks.disconnect(config))?;
         Membership::read(config)?.stop(config, progress)?;
-    } else if systemd::is_running() && systemd::is_installed() {
-        systemd::stop(progress)?;
+    } else {
+        init::stop(progress)?;
     }
     Ok(networks)
 }

@@ -16,7 +16,7 @@ use node_state::error::Error;
 
 use super::output::{self, Output};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::init::systemd;
+use crate::setup::init::{openrc, systemd};
 use crate::setup::{host_key, join, orchestrators, program, runtimes, turn, via};
 
 use self::report::Report;
@@ -38,7 +38,7 @@ pub(super) const IN_FOREGROUND: &str =
     long_about = "Set up this machine as a host in a region: create the region, its certificates and the network \
                   `private`, write \
                   /etc/warren/agent.toml, install the plugins for Podman, Nomad and CNI, install the systemd services and \
-                  start them. Without systemd, the agent runs in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
+                  start them. Without systemd or --openrc, the agent runs in the foreground.\n\nRun it again at any time: it repairs what is missing and changes nothing else. \
                   `warren down` undoes it."
 )]
 pub struct UpArgs {
@@ -49,12 +49,21 @@ pub struct UpArgs {
     /// Open warren's ports to everybody in ufw or firewalld, until `warren down`
     #[arg(long)]
     open_firewall: bool,
+    /// Install and start an OpenRC service, as on Alpine [default: if /etc/init.d/warren exists]
+    #[arg(long)]
+    openrc: bool,
     /// Do not create and print a token for the next host, as when the output goes to a log
     #[arg(long)]
     no_token: bool,
     /// Set by `warren up` when it starts over after the host has joined
     #[arg(long, hide = true, overrides_with = "joined")]
     joined: bool,
+}
+
+impl UpArgs {
+    fn uses_openrc(&self) -> bool {
+        self.openrc || openrc::is_installed()
+    }
 }
 
 pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
@@ -72,7 +81,9 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     args.choices.check_limit(token.as_ref(), &config)?;
     orchestrators::choose(&args.kubernetes, &mut settings)?;
     let files = InstalledFiles::new(&config.state_dir);
-    if systemd::is_running() {
+    if args.uses_openrc() {
+        openrc::check(&files)?;
+    } else if systemd::is_running() {
         systemd::check(&files)?;
     }
     settings.check_writable()?;
@@ -130,6 +141,10 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     if systemd::is_running() {
         let is_installed = systemd::install(&files, &mut progress)?;
         report.has_changed |= systemd::start(has_changed || is_installed, &mut progress)?;
+    } else if args.uses_openrc() {
+        // An operator's service may run `warren up` itself.
+        drop(turn);
+        report.has_changed |= start_with_openrc(&config, &files, has_changed, &mut progress)?;
     } else {
         install_plugins(&files, &progress);
         if has_changed || !is_agent_running(&config) {
@@ -142,6 +157,24 @@ pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     report.has_changed |= files.has_written();
     report.print(&mut progress)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns whether the agent was started or restarted.
+fn start_with_openrc(
+    config: &Config,
+    files: &InstalledFiles,
+    has_changed: bool,
+    progress: &mut Progress,
+) -> Result<bool, Error> {
+    let is_installed = openrc::install(files)?;
+    install_plugins(files, progress);
+
+    let restarts = has_changed || is_installed || !openrc::is_started() || !is_agent_running(config);
+    if restarts {
+        Membership::read(config)?.stop(config, progress)?;
+    }
+    openrc::start(config)?;
+    Ok(restarts)
 }
 
 /// Installs the plugins and the hook on a machine without systemd. A failure is only reported, because the agent and
@@ -169,6 +202,9 @@ fn run_in_foreground(config: Config, report: Report, mut progress: Progress) -> 
         again,
         Box::new(move || {
             report.print(&mut progress).unwrap_or_else(|error| output::error(&error));
+            if openrc::is_running() {
+                output::note("`warren up --openrc` makes the agent a service, which also starts at boot");
+            }
             output::note(IN_FOREGROUND);
         }),
     )

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::config_document::ConfigDocument;
 use super::firewall::Firewall;
 use super::host_key;
-use super::init::systemd;
+use super::init::{openrc, systemd};
 use super::membership::{Membership, is_agent_running};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -29,6 +29,7 @@ pub struct Inspection {
     /// When the binary's commit was made, in seconds since 1970; 0 if that is unknown.
     pub committed: u64,
     pub has_systemd: bool,
+    pub has_openrc: bool,
     pub region: Option<Region>,
     pub host: Option<HostId>,
     pub cas: Vec<CertificateHash>,
@@ -52,7 +53,12 @@ impl Inspection {
     /// Inspects this machine.
     pub fn here() -> Result<Inspection, Error> {
         let committed = env!("WARREN_COMMITTED").parse().unwrap_or(0);
-        let bare = Inspection { committed, has_systemd: systemd::is_running(), ..Inspection::default() };
+        let bare = Inspection {
+            committed,
+            has_systemd: systemd::is_running(),
+            has_openrc: openrc::is_running(),
+            ..Inspection::default()
+        };
         let settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
         if !settings.has("region") {
             // The firewall matters only for a join, and asking firewalld takes seconds.

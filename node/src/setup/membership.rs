@@ -15,7 +15,7 @@ use node_state::config::Config;
 use node_state::error::Error;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::init::systemd;
+use super::init;
 use super::pause;
 use super::progress::Progress;
 
@@ -106,9 +106,7 @@ impl Membership {
 
     /// Stops the agent.
     pub fn stop(&self, config: &Config, progress: &mut Progress) -> Result<(), Error> {
-        if systemd::is_running() && systemd::is_installed() {
-            systemd::stop(progress)?;
-        }
+        init::stop(progress)?;
         // The agent may have been started by hand.
         let pid = self.agent.as_ref().and_then(|agent| Pid::from_raw(agent.pid.try_into().ok()?));
         if let Some(pid) = pid.filter(|_| is_agent_running(config)) {

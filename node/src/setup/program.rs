@@ -16,7 +16,7 @@ const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
 const PLACES: [&str; 3] = ["/usr/local/bin", "/opt/bin", OWN_DIRECTORY];
 /// Not in the state directory, which only root can enter and `warren down` deletes.
 const OWN_DIRECTORY: &str = "/var/lib/warren-bin";
-/// The log of an agent that `warren hosts add` has started on a machine without systemd.
+/// The log of an agent on a machine without systemd.
 pub const LOG: &str = "/var/log/warren.log";
 
 /// Returns the path of the binary to run, and whether this call installed or updated that binary.

@@ -230,7 +230,7 @@ fn systemctl(args: &[&str], progress: &mut Progress, what: &str) -> Result<(), E
 fn last_error() -> Option<Error> {
     let args = ["--unit=warren.service", "--boot", "--lines=20", "--output=cat", "--no-pager"];
     let log = Command::new("journalctl").args(args).output().ok()?;
-    parse_error(&String::from_utf8_lossy(&log.stdout))
+    parse_error(&String::from_utf8_lossy(&log.stdout), "journalctl -u warren")
 }
 
 /// Whether systemd says in this line of the log that it cannot run a command of the service.
@@ -240,7 +240,7 @@ fn is_spawn_failure(line: &str) -> bool {
         .any(|start| line.starts_with(start))
 }
 
-fn parse_error(log: &str) -> Option<Error> {
+pub(super) fn parse_error(log: &str, log_command: &str) -> Option<Error> {
     let lines: Vec<&str> = log.lines().collect();
     let at = lines.iter().rposition(|line| line.starts_with("error: ") || is_spawn_failure(line))?;
     if is_spawn_failure(lines[at]) {
@@ -253,7 +253,7 @@ fn parse_error(log: &str) -> Option<Error> {
     let hint = lines[at..].iter().find_map(|line| line.strip_prefix("hint: "));
     Some(match hint {
         Some(hint) => error.hint(hint),
-        None => error.hint("for the full log, run `journalctl -u warren`"),
+        None => error.hint(format!("for the full log, run `{log_command}`")),
     })
 }
 
@@ -277,8 +277,8 @@ mod tests {
     #[test]
     fn the_last_error_of_a_log_is_found_with_its_hint() {
         let log = "INFO starting\nerror: first\nhint: x\nwarren.service: restarting\nerror: port in use\nhint: use another\nended";
-        let error = parse_error(log).unwrap();
+        let error = parse_error(log, "").unwrap();
         assert_eq!((error.message.as_str(), error.hint.as_deref()), ("port in use", Some("use another")));
-        assert!(parse_error("INFO well").is_none());
+        assert!(parse_error("INFO well", "").is_none());
     }
 }

@@ -140,7 +140,12 @@ impl Addition<'_> {
     fn up(&mut self, token: &str, arguments: &str) -> Result<ShellOutput, Error> {
         let token = quote(token);
         let program = quote(&self.delivery.path);
-        let up = format!("{program} up {arguments} {} -o {}", self.args.up_options(), self.out.format_name());
+        let mut up =
+            format!("{program} up {arguments} {} -o {}", self.args.up_options(), self.out.format_name());
+        // A host may already start its agent in some other way.
+        if self.delivery.machine.has_openrc && !self.delivery.machine.is_in_use {
+            up.push_str(" --openrc");
+        }
 
         let command = if self.delivery.machine.has_systemd {
             // `echo` is part of the shell, so the token is in no command line.
