@@ -3,6 +3,7 @@
 pub(crate) mod choices;
 pub(crate) mod config_document;
 pub(crate) mod delivery;
+pub(crate) mod download;
 pub(crate) mod files;
 pub(crate) mod firewall;
 pub(crate) mod host_key;

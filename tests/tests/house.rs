@@ -108,6 +108,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
                 "node/daemon/src/engine.rs",
                 "node/daemon/src/service.rs",
                 "node/features/src/forwards/launch.rs",
+                "node/src/setup/download.rs",
                 "node/src/setup/firewall.rs",
                 "node/src/setup/ssh.rs",
                 "node/src/setup/init/",

@@ -8,6 +8,7 @@ use node_state::error::{Error, ErrorKind};
 use node_state::text::size;
 use semver::Version;
 
+use super::download;
 use super::inspection::Inspection;
 use super::ssh::{Shell, ShellOutput, quote, script_command};
 
@@ -71,6 +72,12 @@ impl LocalBinary {
             _ => "warren needs a 64-bit system, x86-64 or arm64".to_owned(),
         };
         if let Some(ours) = self.architecture.filter(|ours| *ours != theirs) {
+            if let Some(url) = download::release_url()
+                && self.is_own
+                && ["x86_64", "aarch64"].contains(&theirs.as_str())
+            {
+                return copy_from_release(url, &theirs, shell, to, note);
+            }
             return Err(
                 Error::conflict(format!("{name} is {theirs}, but the binary is for {ours}")).hint(hint)
             );
@@ -166,6 +173,26 @@ impl Delivery {
         let moved = shell.run(&format!("sync {new}; mv -f {new} {path} && sync \"$(dirname {path})\""))?;
         if moved.code == 0 { Ok(()) } else { Err(failure(shell, &moved)) }
     }
+}
+
+/// Like [`LocalBinary::copy`], with this version's binary for another architecture.
+fn copy_from_release(
+    url: &str,
+    architecture: &str,
+    shell: &mut Shell,
+    to: &str,
+    note: fn(&str),
+) -> Result<String, Error> {
+    note(&format!("downloading warren for {architecture} from {url}"));
+    let binary =
+        LocalBinary { bytes: download::binary(url, architecture)?, architecture: None, is_own: false };
+
+    let version = binary.copy(shell, to, note)?;
+    if version != VERSION {
+        return Err(Error::conflict(format!("{url} has {version}, but this is {VERSION}"))
+            .hint("upgrade this host first, or choose a binary with --binary"));
+    }
+    Ok(version)
 }
 
 fn find_program(shell: &mut Shell) -> Result<String, Error> {
