@@ -18,9 +18,9 @@ use serde::Serialize;
 
 use super::output::{self, Output};
 use super::up::require_root;
-use crate::setup::config_document::ConfigDocument;
+use crate::setup::config_document::{ConfigDocument, config_or_defaults};
 use crate::setup::files::InstalledFiles;
-use crate::setup::init::{self, openrc, systemd};
+use crate::setup::init::{self, image, openrc, systemd};
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
@@ -71,6 +71,9 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
         .map_or(true, |settings| settings.has("region"))
         || Path::new(DEFAULT_STATE_DIR).exists();
     let binary = if args.uninstall { Some(program::removable()?) } else { None };
+    if image::is_inside() {
+        prepare_container()?;
+    }
 
     let mut down = if args.keep_state && is_set_up {
         switch_off(args, &log, &mut progress)?
@@ -118,6 +121,21 @@ pub fn run(args: &DownArgs, out: &Output) -> Result<ExitCode, Error> {
             .hint("follow the notes above, and run this again"));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Docker would restart the agent's container in the middle of the removal, so this command needs one of its own.
+fn prepare_container() -> Result<(), Error> {
+    image::check()?;
+    let config = config_or_defaults()?;
+    if is_agent_running(&config) {
+        return Err(Error::conflict("warren's container is running")
+            .hint("run `docker compose stop warren && docker compose run --rm warren down --yes`"));
+    }
+
+    if config.tls.cert.exists() {
+        image::start_last_agent(&config);
+    }
+    Ok(())
 }
 
 fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<HostDown, Error> {
@@ -227,15 +245,6 @@ fn remove_services_and_plugins(config: &Config, progress: &mut Progress) -> Resu
         systemd::reload(progress)?;
     }
     Ok(leftovers)
-}
-
-/// A package must be removable with a broken configuration, and with none.
-fn config_or_defaults() -> Result<Config, Error> {
-    let path = Path::new(DEFAULT_PATH);
-    if let Ok(config) = ConfigDocument::read(path).and_then(|settings| settings.check(&address::unused)) {
-        return Ok(config);
-    }
-    Ok(Config::parse(path, "region = 'none'\nhost = 'none'", std::iter::empty(), &[], &address::unused)?)
 }
 
 /// Stops the agent without leaving the region.

@@ -9,20 +9,20 @@ use std::process::ExitCode;
 use gossip::invitation::Token;
 use node_daemon::log::LogArgs;
 use node_daemon::ports::shared_vxlan_port;
-use node_daemon::process;
+use node_daemon::{process, service};
 use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
 
 use super::output::{self, Output};
 use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::init::{openrc, systemd};
+use crate::setup::init::{image, openrc, systemd};
 use crate::setup::{host_key, join, orchestrators, program, runtimes, turn, via};
 
 use self::report::Report;
 use crate::setup::membership::is_agent_running;
 
-use crate::setup::config_document::ConfigDocument;
+use crate::setup::config_document::{ConfigDocument, config_or_defaults};
 use crate::setup::files::InstalledFiles;
 use crate::setup::firewall::{self, Blockage, HostPort};
 use crate::setup::membership::Membership;
@@ -68,10 +68,49 @@ impl UpArgs {
 
 pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     require_root()?;
+    if image::is_inside() { start_container(args, out) } else { set_up(args, out) }
+}
+
+/// The image runs `warren up` at each start, with a token that may be long spent.
+fn start_container(mut args: UpArgs, out: Output) -> Result<ExitCode, Error> {
+    image::check()?;
+    let config = config_or_defaults()?;
+    if is_agent_running(&config) {
+        return Err(Error::conflict("an agent is running on this host already").hint(
+            "to change its options, add them to `command` in compose.yaml, and run `docker compose up -d`",
+        ));
+    }
+
+    let is_host = config.tls.cert.exists();
+    args.no_token = true;
+    args.choices.token = args.choices.token.or_else(image::token);
+    if !is_host && args.choices.token.is_none() && args.choices.region.is_none() {
+        return Err(Error::invalid("TOKEN is empty, and this host is in no region yet").hint(
+            "run `TOKEN=… docker compose up -d` with a token from `warren invite`; to start a new region instead, set \
+             `command: up --region NAME` in compose.yaml",
+        ));
+    }
+
+    match set_up(args, out) {
+        // Unlike this command, an agent starts without a network, and can recover from an expired certificate.
+        Err(error) if is_host => {
+            output::error(&error);
+            output::note("starting the agent with its saved settings");
+            let agent = ["agent", "--set=docker.plugin=", "--set=cdi.file=", "--set=nomad.enabled=false"];
+            Err(service::exec(&agent.map(Into::into)))
+        }
+        result => result,
+    }
+}
+
+fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let token = args.choices.token.as_deref().map(join::read_token).transpose()?;
     let turn = turn::wait(&mut Progress::new(output::note));
     let mut progress = Progress::new(output::note);
     let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
+    if image::is_inside() {
+        image::configure(&mut settings)?;
+    }
     let mut config = choose(&args.choices, token.as_ref(), &mut settings)?;
     if !config.ephemeral && token.as_ref().is_some_and(Token::is_ephemeral) {
         output::note(
@@ -205,7 +244,9 @@ fn run_in_foreground(config: Config, report: Report, mut progress: Progress) -> 
             if openrc::is_running() {
                 output::note("`warren up --openrc` makes the agent a service, which also starts at boot");
             }
-            output::note(IN_FOREGROUND);
+            if !image::is_inside() {
+                output::note(IN_FOREGROUND);
+            }
         }),
     )
 }

@@ -26,7 +26,7 @@ pub struct Choices {
     pub token: Option<String>,
     /// Name of the new region [default: a random one, such as blue-otter]
     #[arg(long, conflicts_with = "token")]
-    region: Option<Region>,
+    pub region: Option<Region>,
     /// Name of this host [default: its hostname]
     #[arg(long)]
     host: Option<HostId>,

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use node_agent::store::{create_directories, if_found, sync_name, write_whole};
-use node_state::config::{Config, FindAddress, not_toml};
+use node_features::region::address;
+use node_state::config::{Config, DEFAULT_PATH, FindAddress, not_toml};
 use node_state::error::{Error, ErrorKind};
 use toml_edit::{DocumentMut, Item, Value, table};
 
@@ -136,6 +137,15 @@ impl ConfigDocument {
         self.saved = Some(text);
         Ok(true)
     }
+}
+
+/// This host's configuration, or else the default paths. A package must be removable with a broken configuration, and with none.
+pub fn config_or_defaults() -> Result<Config, Error> {
+    let path = Path::new(DEFAULT_PATH);
+    if let Ok(config) = ConfigDocument::read(path).and_then(|settings| settings.check(&address::unused)) {
+        return Ok(config);
+    }
+    Ok(Config::parse(path, "region = 'none'\nhost = 'none'", std::iter::empty(), &[], &address::unused)?)
 }
 
 fn is_own(item: &Item) -> bool {

@@ -1,5 +1,6 @@
 //! The init systems that run the agent as a service.
 
+pub(crate) mod image;
 pub(crate) mod openrc;
 pub(crate) mod systemd;
 pub(crate) mod units;
