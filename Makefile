@@ -52,7 +52,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static,warren.openrc} node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
+	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static,warren.openrc} $$(grep -l '^#!' node/dist/release/*) node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --lib --no-deps
