@@ -252,7 +252,7 @@ static-check: static ## run the static binary on Debian 12 and 13
 	$(BUILD) --bin warren
 	WARREN_ROOTS="$$(realpath target/roots/{bookworm,trixie})" $(CARGO) test --workspace --test e2e -- --ignored the_static_binary
 
-dist: ## static binaries and Debian packages for x86-64 and arm64, with checksums: target/dist
+dist: ## a release for x86-64 and arm64 in target/dist: make dist [URL=where-it-will-be IMAGE=name:tag]
 	@.ci/deps dist
 	@$(INSTALL_CARGO_DEB)
 	CARGO="$(CARGO)" node/dist/all
