@@ -22,7 +22,7 @@ PREFIX ?= /usr/local
 # On Debian, only root has these, and nft is there.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help demo test test-all check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -57,6 +57,11 @@ check: ## formatting, lints, licences
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --lib --no-deps
 	CARGO="$(CARGO)" .ci/deny check --hide-inclusion-graph --allow duplicate licenses bans sources
+
+workflows-check: ## lint the GitHub workflows; needs micromamba
+	@[ -x target/actionlint/bin/actionlint ] \
+	 || micromamba create -qy -r $(CURDIR)/target/actionlint.mamba -p $(CURDIR)/target/actionlint --override-channels -c conda-forge actionlint=1.7
+	target/actionlint/bin/actionlint
 
 unit: ## unit tests of every crate
 	@$(TESTS) unit

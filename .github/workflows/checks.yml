@@ -1,0 +1,23 @@
+name: checks
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [make check, make test, .ci/deny check advisories]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup default 1.95 && rustup component add clippy rustfmt
+      - run: ${{ matrix.command }}
