@@ -22,7 +22,7 @@ PREFIX ?= /usr/local
 # On Debian, only root has these, and nft is there.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist clean deps
+.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist lab-dist e2e-release clean deps
 
 help: ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
@@ -44,7 +44,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	@.ci/steps --record target/passed-$(SOURCE_HASH) \
 	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0,0.6.0} \
-	  'make e2e-'{podman-network,newest-docker,stack,server,stock} 'make e2e-orchestrators PART='{1..6}/6 \
+	  'make e2e-'{podman-network,newest-docker,stack,server,stock,release} 'make e2e-orchestrators PART='{1..6}/6 \
 	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make upgrade-check ON_KERNEL=1' \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
@@ -261,6 +261,17 @@ dist: ## a release for x86-64 and arm64 in target/dist: make dist [URL=where-it-
 	@.ci/deps dist
 	@$(INSTALL_CARGO_DEB)
 	CARGO="$(CARGO)" node/dist/all
+
+# The tests serve the release at this address, inside their lab.
+lab-dist:
+	@.ci/deps release
+	@.ci/release-root >/dev/null
+	$(MAKE) dist URL=http://192.0.2.254/dist IMAGE=192.0.2.254:5000/warren:dist
+
+e2e-release: lab-dist ## install a release by script and by image, on servers of many layouts; needs root [MATCH=::image::]
+	@.ci/next-release
+	@.ci/stock-disk >/dev/null
+	@THREADS=$(or $(THREADS),2) TEST_TIMEOUT_S=1800 $(TESTS) release
 
 clean: ## remove build artifacts
 	$(CARGO) clean

@@ -14,6 +14,7 @@
 //! | months, and wrong clocks | [`faults::calendar`] | such hosts with shifted clocks |
 //! | `warren up`, `warren down` and the units | [`machines::machine`] | systemd on an overlay of this machine's root |
 //! | boots, SSH, sudo, ufw and Docker's own units | [`machines::rack`] | systemd on a whole Debian 13 |
+//! | `install.sh`, the image, OpenRC and rootless Podman | [`machines::release`] | such servers, with a web server and a registry |
 //! | a distribution's kernel and AppArmor | [`machines::stock`] | Debian 13 in QEMU, which takes minutes |
 //!
 //! For many hosts, or for random faults in virtual time, use the crate `simulation` instead.

@@ -4,5 +4,6 @@ pub mod breakage;
 pub mod machine;
 mod nspawn;
 pub mod rack;
+pub mod release;
 pub mod ssh;
 pub mod stock;

@@ -66,14 +66,27 @@ impl Server {
     /// Boots a new server, whose Docker has the image `web`.
     #[track_caller]
     pub fn rent(lab: &Lab, number: u8, firewall: Option<Firewall>) -> Server {
+        Server::rent_with(lab, number, firewall, shared_root(), |_| ())
+    }
+
+    /// Like [`Server::rent`], from another root file system, which `prepare` may change before the first boot.
+    #[track_caller]
+    pub(super) fn rent_with(
+        lab: &Lab,
+        number: u8,
+        firewall: Option<Firewall>,
+        root: &str,
+        prepare: impl FnOnce(&Server),
+    ) -> Server {
         crate::programs::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter"]);
         let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
-        nspawn::mount_root(Path::new(shared_root()), &dir);
+        nspawn::mount_root(Path::new(root), &dir);
 
         let mut server =
             Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
         server.configure();
+        prepare(&server);
         if let Some(firewall) = firewall {
             let mut enable = Command::new("chroot");
             enable.arg(server.file("/")).args(["systemctl", "--root=/", "enable", firewall.unit()]);
@@ -181,7 +194,11 @@ impl Server {
         let started = clock();
         self.power_on();
         eventually(seconds(120), "the server has booted", || {
-            let state = self.run("systemctl is-active multi-user.target || { systemctl list-jobs; false; }");
+            let state = if self.has_openrc() {
+                self.run("ls /run/booted && docker version")
+            } else {
+                self.run("systemctl is-active multi-user.target || { systemctl list-jobs; false; }")
+            };
             want(state.code == 0, state)
         });
         started.elapsed()
@@ -200,10 +217,18 @@ impl Server {
         self.power = Some(Power { nspawn, netns });
         self.set_plugged(self.is_plugged);
 
-        eventually(seconds(60), "systemd runs", || {
+        eventually(seconds(60), "init runs", || {
             let program = fs::read_to_string(format!("/proc/{}/comm", self.init_pid())).unwrap_or_default();
-            want(program == "systemd\n", fs::read_to_string(self.dir.join("nspawn.log")))
+            want(
+                ["systemd\n", "busybox\n"].contains(&program.as_str()),
+                fs::read_to_string(self.dir.join("nspawn.log")),
+            )
         });
+    }
+
+    /// OpenRC runs under busybox's init, as on Alpine.
+    fn has_openrc(&self) -> bool {
+        self.file("/etc/inittab").exists()
     }
 
     fn add_options(&self, command: &mut Command, netns: &Netns) {
@@ -226,7 +251,7 @@ impl Server {
     #[track_caller]
     pub fn shut_down(&mut self) -> Duration {
         let started = clock();
-        self.run("systemctl poweroff");
+        self.run(if self.has_openrc() { "kill -USR2 1" } else { "systemctl poweroff" });
         let power = self.power.as_mut().expect("the server is running");
         eventually(seconds(120), "the server is off", || want(power.nspawn.has_ended(), "it is running"));
 

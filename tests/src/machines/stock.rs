@@ -38,7 +38,7 @@ impl StockServer {
         let image_dir = PathBuf::from(built.ok().stdout.trim());
 
         let switch = lab.underlay().clone();
-        switch.run("ip address add 192.0.2.254/24 dev br0");
+        switch.run("ip address replace 192.0.2.254/24 dev br0");
         switch.run("ip tuntap add stock mode tap");
         switch.run("ip link set stock master br0 up");
 
