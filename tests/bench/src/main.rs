@@ -21,6 +21,7 @@ mod dns;
 mod expose;
 mod first_calls;
 mod growth;
+mod install;
 mod instructions;
 mod report;
 mod runtimes;
@@ -43,7 +44,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 20] = [
+const BENCHES: [&str; 21] = [
     "agent",
     "allocation",
     "attach",
@@ -58,6 +59,7 @@ const BENCHES: [&str; 20] = [
     "expose",
     "first-calls",
     "growth",
+    "install",
     "instructions",
     "paths",
     "runtimes",
@@ -72,7 +74,8 @@ const PLAIN: [(&str, Measure); 3] = [
     ("simulation", simulation::measure),
 ];
 /// Benchmarks that need the machine's cgroups or users.
-const AS_ROOT: [(&str, Measure); 2] = [("catalog", catalog::measure), ("expose", expose::measure)];
+const AS_ROOT: [(&str, Measure); 3] =
+    [("catalog", catalog::measure), ("expose", expose::measure), ("install", install::measure)];
 /// Benchmarks for the emulated machine of `make bench-kernel`. They run only if they are named.
 const EMULATED: [(&str, Measure); 2] =
     [("first-calls", first_calls::measure), ("instructions", instructions::measure)];
