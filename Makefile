@@ -52,7 +52,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static,warren.openrc} $$(grep -l '^#!' node/dist/release/*) node/src/setup/scripts/*.sh tests/tests/e2e/install/programs/package
+	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static,warren.openrc} $$(grep -l '^#!' node/dist/release/*) node/src/setup/scripts/*.sh tests/tests/e2e/{install/programs/package,release/openrc.sh}
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --lib --no-deps
@@ -181,9 +181,10 @@ sim: ## real agents in a simulated region: make sim SEEDS=1..200
 	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,expose,growth,paths,runtimes,simulation,tables,wear (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,expose,growth,install,paths,runtimes,simulation,tables,wear (options: docs/performance.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
+	@$(if $(findstring install,$(or $(ONLY),install)),$(MAKE) lab-dist)
 	@$(if $(findstring expose,$(ONLY)),.ci/deps stack)
 	@$(if $(findstring paths,$(ONLY)),[ -x target/nebula/root/usr/bin/nebula ] || .ci/unpack-unstable target/nebula nebula)
 	$(CARGO) build --release -p node -p bench -p simulation --bin warren --bin warren-bench --bin warren-convergence --bin simulation

@@ -11,6 +11,7 @@ mod install;
 mod observation;
 mod orchestrators;
 mod region;
+mod release;
 mod runtimes;
 mod security;
 mod server;
