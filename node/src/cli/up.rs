@@ -222,11 +222,10 @@ fn install_plugins(files: &InstalledFiles, progress: &Progress) {
     if systemd::is_packaged(files) || !runtimes::is_any_present() {
         return;
     }
-    match program::install(files) {
-        Ok((program, _)) => runtimes::install(files, &program, progress),
-        Err(error) => {
-            output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {}", error.one_line()))
-        }
+    if let Err(error) =
+        program::install(files).and_then(|(program, _)| runtimes::install(files, &program, progress))
+    {
+        output::note(&format!("Podman and CNI runtimes cannot use this warren yet: {}", error.one_line()));
     }
 }
 

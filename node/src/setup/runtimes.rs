@@ -1,7 +1,10 @@
 //! Registers this binary with container runtimes that run external programs: CNI plugins, netavark drivers and OCI
 //! hooks. Docker and Podman's API need no registration.
 
+use std::io;
 use std::path::Path;
+
+use node_state::error::Error;
 
 use super::files::{InstalledFiles, is_read_only};
 use super::progress::Progress;
@@ -24,53 +27,65 @@ pub fn is_any_present() -> bool {
     CNI_DIRECTORIES.iter().chain([&CONTAINERS]).any(|directory| Path::new(directory).exists())
 }
 
-/// Installs links and hooks for the runtimes on this machine. A failure gets only a note, because the other runtimes work.
-pub fn install(files: &InstalledFiles, program: &Path, progress: &Progress) {
+/// Installs links and hooks for the runtimes on this machine. A read-only directory gets only a note, because the other
+/// runtimes work.
+pub fn install(files: &InstalledFiles, program: &Path, progress: &Progress) -> Result<(), Error> {
+    write(files, program, progress)
+        .map_err(|error| Error::failed(format!("cannot install plugins for container runtimes: {error}")))
+}
+
+fn write(files: &InstalledFiles, program: &Path, progress: &Progress) -> io::Result<()> {
     for directory in CNI_DIRECTORIES {
         if Path::new(directory).exists() {
-            link(files, program, directory, progress);
+            link(files, program, directory, progress)?;
         }
     }
     if !Path::new(CONTAINERS).exists() {
-        return;
+        return Ok(());
     }
 
     if is_read_only(NETAVARK_DIRECTORY) {
-        link(files, program, ETC_NETAVARK_DIRECTORY, progress);
+        link(files, program, ETC_NETAVARK_DIRECTORY, progress)?;
         progress.note(&format!(
             "/usr is read-only, so Podman's networks need `netavark_plugin_dirs = [\"{ETC_NETAVARK_DIRECTORY}\"]` under \
              [network] in /etc/containers/containers.conf"
         ));
     } else {
-        link(files, program, NETAVARK_DIRECTORY, progress);
+        link(files, program, NETAVARK_DIRECTORY, progress)?;
     }
-    install_hook(files, program, progress);
+    install_hook(files, program, progress)
 }
 
-fn link(files: &InstalledFiles, program: &Path, directory: &str, progress: &Progress) {
-    if let Err(error) = files.link(program, &Path::new(directory).join("warren")) {
-        progress.note(&format!(
-            "cannot add warren to the plugins in {directory}: {error}. To use their runtime, link {} into another of its \
-             plugin directories",
+fn link(files: &InstalledFiles, program: &Path, directory: &str, progress: &Progress) -> io::Result<()> {
+    match files.link(program, &Path::new(directory).join("warren")) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => progress.note(&format!(
+            "the plugins in {directory} are read-only: to use warren with their runtime, link {} into another of its plugin \
+             directories",
             program.display()
-        ));
+        )),
+        linked => linked?,
     }
+    Ok(())
 }
 
-fn install_hook(files: &InstalledFiles, program: &Path, progress: &Progress) {
+fn install_hook(files: &InstalledFiles, program: &Path, progress: &Progress) -> io::Result<()> {
     let path = if is_read_only(HOOK_PATH) { ETC_HOOK_PATH } else { HOOK_PATH };
     if files.is_foreign(Path::new(path)) {
-        return;
+        return Ok(());
+    }
+
+    if is_read_only(path) {
+        progress.note(&format!("{path} is read-only, so Podman ignores the annotation warren.network"));
+        return Ok(());
     }
 
     let hook = HOOK.replace("/usr/bin/warren", &program.display().to_string());
-    if let Err(error) = files.write(Path::new(path), hook.as_bytes(), 0o644) {
-        progress
-            .note(&format!("cannot write {path}, so Podman ignores the annotation warren.network: {error}"));
-    } else if path == ETC_HOOK_PATH {
+    files.write(Path::new(path), hook.as_bytes(), 0o644)?;
+    if path == ETC_HOOK_PATH {
         progress.note(
             "/usr is read-only, so Podman's annotations need `hooks_dir = [\"/etc/containers/oci/hooks.d\"]` under [engine] in \
              /etc/containers/containers.conf",
         );
     }
+    Ok(())
 }

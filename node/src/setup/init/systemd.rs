@@ -76,7 +76,7 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
             Err(error) => return Err(error),
         }
     }
-    runtimes::install(files, &program, progress);
+    runtimes::install(files, &program, progress)?;
     if has_changed {
         systemctl(&["daemon-reload"], progress, STARTING)?;
     }
