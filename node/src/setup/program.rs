@@ -65,6 +65,12 @@ pub fn remove(program: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// The path by which services know this binary.
+pub fn own_path() -> PathBuf {
+    let own = std::env::current_exe().unwrap_or_default();
+    in_place(&own).unwrap_or(own)
+}
+
 /// The usual path of a binary, if it is in one of the [`PLACES`]. These may be links, which `resolved` has none of.
 fn in_place(resolved: &Path) -> Option<PathBuf> {
     let place = PLACES

@@ -47,7 +47,7 @@ pub fn is_packaged(files: &InstalledFiles) -> bool {
 /// Fails if [`install`] or [`start`] would, for a reason that is known before the host spends its token.
 pub fn check(files: &InstalledFiles) -> Result<(), Error> {
     if is_read_only(OWN_UNITS) && !is_agent("is-enabled") {
-        let program = std::env::current_exe().unwrap_or_default();
+        let program = program::own_path();
         return Err(Error::failed(format!("cannot install warren's services: {OWN_UNITS} is read-only")).hint(format!(
             "add the files of `warren write-units DIRECTORY --program {}` to this system's configuration, enable \
              warren.service there, and run this again",
@@ -64,7 +64,7 @@ pub fn check(files: &InstalledFiles) -> Result<(), Error> {
 /// A file cannot be written, or another version of warren is already installed at the copy's destination.
 pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, Error> {
     if is_packaged(files) {
-        return update_foreign(progress);
+        return update_foreign(files, progress);
     }
     let (program, mut has_changed) = program::install(files)?;
     for unit in UNITS {
@@ -84,13 +84,18 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
 }
 
 /// Updates the units of `make install` if they run this binary: `warren hosts add` replaces nothing but the binary.
-fn update_foreign(progress: &mut Progress) -> Result<bool, Error> {
-    let program = std::env::current_exe().unwrap_or_default();
+fn update_foreign(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, Error> {
+    let program = program::own_path();
     let service = fs::read_to_string(Path::new(OWN_UNITS).join("warren.service")).unwrap_or_default();
     if !service.contains(&units::start_line(&program))
         || Path::new(PACKAGED_UNITS).join("warren.service").exists()
     {
         return Ok(false);
+    }
+
+    // Units that a system's configuration declares come without the plugins.
+    if is_read_only(OWN_UNITS) {
+        runtimes::install(files, &program, progress)?;
     }
 
     let mut has_changed = false;

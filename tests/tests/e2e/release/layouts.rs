@@ -140,6 +140,7 @@ fn read_only_units_and_a_mounted_state() {
         .b
         .run(&format!("{remount},rw && {declare} && systemctl enable warren && {remount},ro && {join}"))
         .ok();
+    servers.b.run("ls /usr/local/lib/netavark/warren /usr/share/containers/oci/hooks.d/warren.json").ok();
     servers.reboot_and_upgrade();
 
     let down = servers.b.run("warren down --yes");
@@ -172,6 +173,9 @@ fn openrc() {
         want(log.matches("error: ").count() >= 12, log)
     });
     servers.b.run("mv /root/host.key /var/lib/warren && until warren ps; do sleep 1; done").ok();
+    // Only an agent that has found its region can tell it that the host leaves.
+    let down = servers.b.run("warren up && warren down --yes");
+    assert!(down.ok().stdout.contains("has left region"), "{down:?}");
     servers.uninstall();
 
     let own_script = "#!/sbin/openrc-run\nsupervisor=supervise-daemon\ncommand=/usr/local/bin/warren\ncommand_args=agent\n";
