@@ -15,11 +15,12 @@ mod client;
 mod event_loop;
 #[cfg(test)]
 mod fixtures;
+pub(crate) mod input;
 #[cfg(test)]
 mod key_tests;
 mod optional_fds;
-mod output;
-mod output_queue;
+pub(crate) mod output;
+pub(crate) mod output_queue;
 pub(crate) mod packets;
 pub mod privileges;
 mod protocol;
@@ -29,7 +30,7 @@ mod tests;
 mod thread;
 pub(crate) mod tun;
 mod uapi;
-mod udp;
+pub(crate) mod udp;
 pub(crate) mod wireguard;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The event loop of an engine thread: one level-triggered epoll for all its interfaces.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
@@ -12,22 +12,14 @@ use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 use tokio::time::Instant;
 
+use super::input::{read_messages, read_packets};
 use super::output::{BUFFER_BYTES, Context};
 use super::output_queue::{OutputBuffers, OutputQueue};
-use super::packets::segments::{PADDING, Segments};
-use super::tun::{ReadOutcome, Tun};
-use super::udp::{ReceivedBatch, WireguardSocket};
+use super::tun::Tun;
+use super::udp::WireguardSocket;
 use super::wireguard::tunnels::Tunnels;
 use super::{EngineError, Interface, InterfaceState, PeerConfig};
 use crate::model::state::{PrivateKey, PublicKey};
-
-/// Maximum reads from one descriptor before others get their turn: about a millisecond of work.
-const READS_MAX: usize = 64;
-/// Maximum bytes read from one descriptor before others get their turn.
-const BYTES_MAX: usize = 192 << 10;
-/// Minimum bytes charged per packet against `BYTES_MAX`. Small packets take nearly as long as large ones,
-/// and one read may return many.
-const PACKET_COST_BYTES: usize = 1 << 10;
 
 const EVENTS_MAX: usize = 64;
 
@@ -276,60 +268,31 @@ impl ActiveInterface {
 
     /// Reads packets from the TUN device. Returns true if the device no longer works.
     fn read_tun(&mut self, read_buffer: &mut [u8], buffers: &mut OutputBuffers) -> bool {
-        self.handle(Instant::now(), buffers, |tun, _, tunnels, cx| {
-            let mut bytes = 0;
-            for _ in 0..READS_MAX {
-                match tun.read(&mut read_buffer[..BUFFER_BYTES - PADDING]) {
-                    ReadOutcome::Data((header, length)) => {
-                        let cut = header.and_then(|header| Segments::new(read_buffer, length, &header));
-                        match cut {
-                            Some(mut packets) => {
-                                bytes += length.max(packets.count() * PACKET_COST_BYTES);
-                                tunnels.handle_packets(&mut packets, cx);
-                            }
-                            None => tunnels.count_malformed(),
-                        }
-                    }
-                    ReadOutcome::Transient => (),
-                    ReadOutcome::Empty => return false,
-                    ReadOutcome::Closed(error) => {
-                        tracing::info!(%error, "a TUN device was removed with its network namespace");
-                        return true;
-                    }
-                }
-                if bytes >= BYTES_MAX {
-                    break;
-                }
-            }
-            false
-        })
+        let result = self.handle(Instant::now(), buffers, |tun, _, tunnels, cx| {
+            read_packets(tun, read_buffer, |packets| match packets {
+                Some(mut packets) => tunnels.handle_packets(&mut packets, cx),
+                None => tunnels.count_malformed(),
+            })
+        });
+        if let Err(error) = result {
+            tracing::info!(%error, "a TUN device was removed with its network namespace");
+        }
+        result.is_err()
     }
 
     /// Reads messages from the UDP socket. Returns true if the socket no longer works.
     fn read_udp(&mut self, read_buffer: &mut [u8], buffers: &mut OutputBuffers) -> bool {
-        self.handle(Instant::now(), buffers, |_, udp, tunnels, cx| {
-            let mut bytes = 0;
-            for _ in 0..READS_MAX {
-                match udp.receive(read_buffer) {
-                    ReadOutcome::Data(ReceivedBatch { from: Some(from), length, segment_bytes }) => {
-                        read_buffer[..length]
-                            .chunks(segment_bytes)
-                            .for_each(|message| tunnels.handle_message(from, message, cx));
-                        bytes += length.max(length.div_ceil(segment_bytes) * PACKET_COST_BYTES);
-                    }
-                    ReadOutcome::Data(_) | ReadOutcome::Transient => (),
-                    ReadOutcome::Empty => return false,
-                    ReadOutcome::Closed(error) => {
-                        tracing::warn!(%error, "a WireGuard socket failed: add the interface again");
-                        return true;
-                    }
+        let result = self.handle(Instant::now(), buffers, |_, udp, tunnels, cx| {
+            read_messages(udp, read_buffer, |from, message| {
+                if let SocketAddr::V4(from) = from.remote {
+                    tunnels.handle_message(from, message, cx);
                 }
-                if bytes >= BYTES_MAX {
-                    break;
-                }
-            }
-            false
-        })
+            })
+        });
+        if let Err(error) = result {
+            tracing::warn!(%error, "a WireGuard socket failed: add the interface again");
+        }
+        result.is_err()
     }
 
     /// Runs `act` on the interface, then sends its output.
@@ -339,7 +302,7 @@ impl ActiveInterface {
         buffers: &mut OutputBuffers,
         act: impl FnOnce(&Tun, &WireguardSocket, &mut Tunnels, &mut Context<'_>) -> R,
     ) -> R {
-        let mut output = OutputQueue::new(&self.tun, &self.udp, buffers, now);
+        let mut output = OutputQueue::new(Some(&self.tun), &self.udp, buffers, now);
         let result = act(&self.tun, &self.udp, &mut self.tunnels, &mut Context { now, output: &mut output });
         self.dropped += output.flush();
         result

@@ -1,12 +1,12 @@
 //! Interfaces connected in memory, without descriptors and with a simulated clock.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use boringtun::x25519::{self, StaticSecret};
 use tokio::time::Instant;
 
-use super::output::{BUFFER_BYTES, Context, Output};
+use super::output::{BUFFER_BYTES, Context, Output, UdpPath};
 use super::packets::packet::tests::packet4;
 use super::packets::segments::{PADDING, Segments};
 use super::packets::vnet::VnetHeader;
@@ -39,7 +39,8 @@ impl Output for Sent {
         &mut self.room
     }
 
-    fn send_message(&mut self, to: SocketAddrV4, length: usize) {
+    fn send_message(&mut self, to: UdpPath, length: usize) {
+        let SocketAddr::V4(to) = to.remote else { panic!("the engine uses only IPv4") };
         self.network.push((to, self.room[..length].to_vec()));
     }
 

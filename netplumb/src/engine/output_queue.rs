@@ -1,11 +1,10 @@
 //! Collects the output of an event, so that sending it takes few system calls.
 
 use std::io::IoSlice;
-use std::net::SocketAddrV4;
 
 use tokio::time::Instant;
 
-use super::output::{BUFFER_BYTES, Output};
+use super::output::{BUFFER_BYTES, Output, UdpPath};
 use super::packets::gro::GroBatches;
 use super::tun::Tun;
 use super::udp::{GsoBatch, WireguardSocket};
@@ -16,7 +15,7 @@ const PACKETS: usize = 5 * BUFFER_BYTES;
 const MESSAGES: usize = 2 * BUFFER_BYTES;
 
 /// Buffers shared by all interfaces of a thread. Empty between events.
-pub(super) struct OutputBuffers {
+pub(crate) struct OutputBuffers {
     messages: Box<[u8]>,
     packets: Box<[u8]>,
     /// Used bytes of `packets`.
@@ -25,7 +24,7 @@ pub(super) struct OutputBuffers {
 }
 
 impl OutputBuffers {
-    pub(super) fn new() -> OutputBuffers {
+    pub(crate) fn new() -> OutputBuffers {
         OutputBuffers {
             messages: vec![0; MESSAGES].into(),
             packets: vec![0; PACKETS].into(),
@@ -36,8 +35,9 @@ impl OutputBuffers {
 }
 
 /// The output of one interface while it handles an event.
-pub(super) struct OutputQueue<'a> {
-    tun: &'a Tun,
+pub(crate) struct OutputQueue<'a> {
+    /// Without one, packets are dropped.
+    tun: Option<&'a Tun>,
     udp: &'a WireguardSocket,
     buffers: &'a mut OutputBuffers,
     batch: Option<GsoBatch>,
@@ -47,8 +47,8 @@ pub(super) struct OutputQueue<'a> {
 }
 
 impl<'a> OutputQueue<'a> {
-    pub(super) fn new(
-        tun: &'a Tun,
+    pub(crate) fn new(
+        tun: Option<&'a Tun>,
         udp: &'a WireguardSocket,
         buffers: &'a mut OutputBuffers,
         now: Instant,
@@ -56,8 +56,16 @@ impl<'a> OutputQueue<'a> {
         OutputQueue { tun, udp, buffers, batch: None, now, dropped: 0 }
     }
 
+    /// Delivers the next packets to this device.
+    pub(crate) fn switch_to(&mut self, tun: &'a Tun) {
+        if self.tun.is_none_or(|current| !std::ptr::eq(current, tun)) {
+            self.write_packets();
+            self.tun = Some(tun);
+        }
+    }
+
     /// Sends everything. Returns the number of packets and messages that the kernel did not accept.
-    pub(super) fn flush(mut self) -> u64 {
+    pub(crate) fn flush(mut self) -> u64 {
         self.send_batch();
         self.write_packets();
         self.dropped
@@ -71,8 +79,9 @@ impl<'a> OutputQueue<'a> {
 
     fn write_packets(&mut self) {
         let OutputBuffers { packets, gro, filled, .. } = &mut *self.buffers;
-        let tun = self.tun;
-        if !gro.is_empty() {
+        if let Some(tun) = self.tun
+            && !gro.is_empty()
+        {
             self.dropped += gro.write(packets, tun.offloads, |parts: &[IoSlice<'_>]| tun.write(parts));
         }
         *filled = 0;
@@ -89,7 +98,7 @@ impl Output for OutputQueue<'_> {
         &mut self.buffers.messages[start..]
     }
 
-    fn send_message(&mut self, to: SocketAddrV4, length: usize) {
+    fn send_message(&mut self, to: UdpPath, length: usize) {
         let start = self.batched_bytes();
         self.batch = self.batch.and_then(|batch| batch.with(to, length)).or_else(|| {
             self.send_batch();
@@ -106,8 +115,9 @@ impl Output for OutputQueue<'_> {
     }
 
     fn deliver_packet(&mut self, length: usize) {
+        let Some(tun) = self.tun else { return };
         let OutputBuffers { packets, gro, filled, .. } = &mut *self.buffers;
-        gro.push(packets, *filled..*filled + length, self.tun.offloads);
+        gro.push(packets, *filled..*filled + length, tun.offloads);
         *filled += length;
     }
 }

@@ -47,6 +47,13 @@ pub(crate) fn open_device(name: &str, ifru_flags: c_short) -> io::Result<OwnedFd
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(tun) }
 }
 
+/// Lets a device outlive its descriptors.
+pub(crate) fn persist(device: &OwnedFd) -> io::Result<()> {
+    // SAFETY: the request takes a number.
+    let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETPERSIST as _, 1 as c_int) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 /// `_IO('T', 227)` of linux/if_tun.h (Linux 5.2).
 const TUNGETDEVNETNS: libc::c_ulong = 0x54e3;
 
@@ -75,7 +82,7 @@ fn interface_name(name: &str) -> io::Result<[c_char; libc::IFNAMSIZ]> {
 }
 
 /// The result of reading from a descriptor.
-pub(super) enum ReadOutcome<T> {
+pub(crate) enum ReadOutcome<T> {
     Data(T),
     /// No more data for now.
     Empty,
@@ -86,15 +93,15 @@ pub(super) enum ReadOutcome<T> {
 }
 
 /// A TUN device in use by the engine.
-pub(super) struct Tun {
-    pub(super) fd: Arc<OwnedFd>,
-    pub(super) offloads: TunOffloads,
+pub(crate) struct Tun {
+    pub(crate) fd: Arc<OwnedFd>,
+    pub(crate) offloads: TunOffloads,
 }
 
 impl Tun {
     /// Makes the descriptor nonblocking, because a blocking one would stall all interfaces. Queries the device's
     /// framing. Succeeds even if the device was removed; reading will report that.
-    pub(super) fn new(fd: Arc<OwnedFd>) -> io::Result<Tun> {
+    pub(crate) fn new(fd: Arc<OwnedFd>) -> io::Result<Tun> {
         let flags = rustix::fs::fcntl_getfl(&fd)?;
         rustix::fs::fcntl_setfl(&fd, flags | OFlags::NONBLOCK)?;
         let offloads = negotiate_offloads(&fd);
@@ -103,7 +110,7 @@ impl Tun {
 
     /// Reads a packet into `buffer`. Returns its header, or None if the header is not supported, and its length.
     /// Returns `Closed` with EBADFD if the device was removed with its namespace.
-    pub(super) fn read(&self, buffer: &mut [u8]) -> ReadOutcome<(Option<VnetHeader>, usize)> {
+    pub(crate) fn read(&self, buffer: &mut [u8]) -> ReadOutcome<(Option<VnetHeader>, usize)> {
         let mut header = [0; HEADER_BYTES];
         let skipped = usize::from(!self.offloads.vnet_header);
         let mut parts = [IoSliceMut::new(&mut header), IoSliceMut::new(buffer)];
@@ -117,7 +124,7 @@ impl Tun {
     }
 
     /// Writes a packet. Returns false if the kernel dropped it.
-    pub(super) fn write(&self, parts: &[IoSlice<'_>]) -> bool {
+    pub(crate) fn write(&self, parts: &[IoSlice<'_>]) -> bool {
         rustix::io::writev(&self.fd, parts).is_ok()
     }
 }

@@ -3,19 +3,20 @@
 
 use std::cell::Cell;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, sendmsg, setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt, sockopt,
 };
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use tokio::time::Instant;
 
+use super::output::UdpPath;
 use super::tun::ReadOutcome;
 
 /// Size of the send and receive buffers: enough for a few milliseconds at full speed.
@@ -56,28 +57,28 @@ fn enlarge_buffers(udp: &OwnedFd) {
     }
 }
 
-/// Size of the control message buffer, which receives a batch's segment size.
-const ANCILLARY: usize = 64;
+/// Receives a batch's segment size, and the address that it was sent to.
+#[repr(align(8))]
+struct ControlBuffer([u8; 128]);
 
 /// A UDP socket in use by the engine.
-pub(super) struct WireguardSocket {
-    pub(super) fd: Arc<OwnedFd>,
+pub(crate) struct WireguardSocket {
+    pub(crate) fd: Arc<OwnedFd>,
     /// When to try batches again after the kernel rejected one.
     gso_disabled_until: Cell<Option<Instant>>,
 }
 
 /// Datagrams from one sender, returned by a single read.
-pub(super) struct ReceivedBatch {
-    /// The sender's address. None if it is not IPv4.
-    pub(super) from: Option<SocketAddrV4>,
-    pub(super) length: usize,
+pub(crate) struct ReceivedBatch {
+    pub(crate) from: UdpPath,
+    pub(crate) length: usize,
     /// Length of each datagram except the last.
-    pub(super) segment_bytes: usize,
+    pub(crate) segment_bytes: usize,
 }
 
 impl WireguardSocket {
     /// Makes the descriptor nonblocking, like [`super::tun::Tun::new`].
-    pub(super) fn new(fd: Arc<OwnedFd>) -> io::Result<WireguardSocket> {
+    pub(crate) fn new(fd: Arc<OwnedFd>) -> io::Result<WireguardSocket> {
         let flags = rustix::fs::fcntl_getfl(&fd)?;
         rustix::fs::fcntl_setfl(&fd, flags | OFlags::NONBLOCK)?;
         enlarge_buffers(&fd);
@@ -87,50 +88,55 @@ impl WireguardSocket {
     }
 
     /// Receives consecutive datagrams from one sender.
-    pub(super) fn receive(&self, buffer: &mut [u8]) -> ReadOutcome<ReceivedBatch> {
+    pub(crate) fn receive(&self, buffer: &mut [u8]) -> ReadOutcome<ReceivedBatch> {
         let mut parts = [IoSliceMut::new(buffer)];
-        let mut room = [0_u8; ANCILLARY];
-        let (fd, flags) = (self.fd.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
-        match recvmsg::<SockaddrIn>(fd, &mut parts, Some(&mut room), flags) {
-            Ok(message) => {
-                let segment_bytes = message.cmsgs().ok().and_then(|mut all| {
-                    all.find_map(|one| match one {
-                        ControlMessageOwned::UdpGroSegments(segment_bytes) => {
-                            usize::try_from(segment_bytes).ok()
-                        }
-                        _ => None,
-                    })
-                });
-                let length = message.bytes;
-                let segment_bytes = segment_bytes.unwrap_or(length).max(1);
-                ReadOutcome::Data(ReceivedBatch {
-                    from: message.address.map(SocketAddrV4::from),
-                    length,
-                    segment_bytes,
-                })
+        let mut room = ControlBuffer([0; 128]);
+        let received = recvmsg::<SockaddrStorage>(
+            self.fd.as_raw_fd(),
+            &mut parts,
+            Some(&mut room.0),
+            MsgFlags::MSG_DONTWAIT,
+        );
+        let message = match received {
+            Ok(message) => message,
+            Err(error) => return classify_error(Errno::from_raw_os_error(error as i32)),
+        };
+        let Some(remote) = message.address.as_ref().and_then(canonical_address) else {
+            return ReadOutcome::Transient;
+        };
+
+        let mut from = UdpPath { remote, local: None };
+        let mut segment_bytes = message.bytes;
+        for control in message.cmsgs().into_iter().flatten() {
+            match control {
+                ControlMessageOwned::UdpGroSegments(bytes) => {
+                    segment_bytes = usize::try_from(bytes).unwrap_or(segment_bytes)
+                }
+                ControlMessageOwned::Ipv4PacketInfo(info) => {
+                    from.local = Some(info.ipi_addr.s_addr.to_ne_bytes().into())
+                }
+                ControlMessageOwned::Ipv6PacketInfo(info) => {
+                    from.local = Some(IpAddr::from(info.ipi6_addr.s6_addr).to_canonical())
+                }
+                _ => {}
             }
-            Err(error) => classify_error(Errno::from_raw_os_error(error as i32)),
         }
+        ReadOutcome::Data(ReceivedBatch { from, length: message.bytes, segment_bytes: segment_bytes.max(1) })
     }
 
     /// Drains the socket's error queue, which is used if IP_RECVERR is set (ip(7)). Unread errors would keep waking
     /// epoll.
-    pub(super) fn drain_error_queue(&self, buffer: &mut [u8]) {
+    pub(crate) fn drain_error_queue(&self, buffer: &mut [u8]) {
         let flags = RecvFlags::ERRQUEUE | RecvFlags::DONTWAIT;
         while rustix::net::recv(&self.fd, &mut *buffer, flags).is_ok() {}
     }
 
     /// Sends a batch. Returns the number of messages that the kernel dropped.
-    pub(super) fn send(&self, batch: &GsoBatch, bytes: &[u8], now: Instant) -> u64 {
-        let to = SockaddrIn::from(batch.to);
-        let send = |bytes: &[u8], segment_bytes: &[ControlMessage<'_>]| {
-            let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-            sendmsg(self.fd.as_raw_fd(), &[IoSlice::new(bytes)], segment_bytes, flags, Some(&to))
-        };
+    pub(crate) fn send(&self, batch: &GsoBatch, bytes: &[u8], now: Instant) -> u64 {
         let uses_gso = self.gso_disabled_until.get().is_none_or(|until| until <= now);
         if batch.messages > 1 && uses_gso {
             let segment_bytes = batch.segment_bytes as u16;
-            match send(bytes, &[ControlMessage::UdpGsoSegments(&segment_bytes)]) {
+            match self.send_to(batch.to, bytes, Some(&segment_bytes)) {
                 Ok(_) => {
                     self.gso_disabled_until.set(None);
                     return 0;
@@ -142,8 +148,47 @@ impl WireguardSocket {
                 Err(_) => return batch.messages as u64,
             }
         }
-        bytes.chunks(batch.segment_bytes).filter(|message| send(message, &[]).is_err()).count() as u64
+        bytes
+            .chunks(batch.segment_bytes)
+            .filter(|message| self.send_to(batch.to, message, None).is_err())
+            .count() as u64
     }
+
+    fn send_to(&self, to: UdpPath, bytes: &[u8], segment_bytes: Option<&u16>) -> nix::Result<usize> {
+        let source4;
+        let source6;
+        let mut controls = Vec::from_iter(segment_bytes.map(ControlMessage::UdpGsoSegments));
+        match to.local {
+            Some(IpAddr::V4(local)) => {
+                let address = libc::in_addr { s_addr: u32::from_ne_bytes(local.octets()) };
+                source4 = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
+                controls.push(ControlMessage::Ipv4PacketInfo(&source4));
+            }
+            Some(IpAddr::V6(local)) => {
+                source6 = libc::in6_pktinfo {
+                    ipi6_ifindex: 0,
+                    ipi6_addr: libc::in6_addr { s6_addr: local.octets() },
+                };
+                controls.push(ControlMessage::Ipv6PacketInfo(&source6));
+            }
+            None => {}
+        }
+
+        // On Linux, a socket for both families also takes a plain IPv4 address.
+        let remote = SockaddrStorage::from(to.remote);
+        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
+        sendmsg(self.fd.as_raw_fd(), &[IoSlice::new(bytes)], &controls, flags, Some(&remote))
+    }
+}
+
+/// A socket for both families reports IPv4 senders with mapped addresses.
+fn canonical_address(address: &SockaddrStorage) -> Option<SocketAddr> {
+    if let Some(address) = address.as_sockaddr_in() {
+        return Some((*address).into());
+    }
+    let mut address = SocketAddr::from(*address.as_sockaddr_in6()?);
+    address.set_ip(address.ip().to_canonical());
+    Some(address)
 }
 
 fn classify_error<T>(error: Errno) -> ReadOutcome<T> {
@@ -168,21 +213,21 @@ fn classify_error<T>(error: Errno) -> ReadOutcome<T> {
 
 /// Consecutive messages to one peer. All have the same length, except the last, which may be shorter.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct GsoBatch {
-    to: SocketAddrV4,
+pub(crate) struct GsoBatch {
+    to: UdpPath,
     segment_bytes: usize,
     messages: usize,
-    pub(super) length: usize,
+    pub(crate) length: usize,
 }
 
 impl GsoBatch {
     /// A batch of one message.
-    pub(super) fn new(to: SocketAddrV4, length: usize) -> GsoBatch {
+    pub(crate) fn new(to: UdpPath, length: usize) -> GsoBatch {
         GsoBatch { to, segment_bytes: length, messages: 1, length }
     }
 
     /// Returns the batch extended by one message, or None if that message does not fit.
-    pub(super) fn with(&self, to: SocketAddrV4, length: usize) -> Option<GsoBatch> {
+    pub(crate) fn with(&self, to: UdpPath, length: usize) -> Option<GsoBatch> {
         let is_open = self.length == self.segment_bytes * self.messages && self.messages < MESSAGES_MAX;
         let fits = self.to == to && length <= self.segment_bytes && self.length + length <= BYTES_MAX;
         (is_open && fits).then(|| GsoBatch {
@@ -199,8 +244,7 @@ mod tests {
 
     #[test]
     fn a_batch_ends_with_the_first_shorter_message() {
-        let (to, other) =
-            (SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1), SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2));
+        let [to, other] = [1, 2].map(|port| UdpPath::from(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)));
         let batch = GsoBatch::new(to, 100).with(to, 100).unwrap();
         assert!(batch.with(other, 100).is_none() && batch.with(to, 101).is_none());
         let ended = batch.with(to, 40).unwrap();
@@ -217,7 +261,7 @@ mod tests {
     fn messages_are_sent_one_by_one_if_the_kernel_rejects_batches() {
         let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
         receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        let std::net::SocketAddr::V4(to) = receiver.local_addr().unwrap() else { panic!("IPv4") };
+        let to = UdpPath { remote: receiver.local_addr().unwrap(), local: None };
         let socket = WireguardSocket::new(Arc::new(open_udp(0).unwrap())).unwrap();
         // The kernel rejects batches on sockets without checksums (udp(7), SO_NO_CHECK).
         set_no_checksums(&socket, 1);

@@ -7,7 +7,7 @@
 //! Only agents of 0.3.0 send batches. This one splits them, so that a loss costs single frames, and joins the frames that
 //! arrive together.
 
-use std::ffi::{c_int, c_short};
+use std::ffi::c_short;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
@@ -15,7 +15,7 @@ use etherparse::Ipv4HeaderSlice;
 
 use crate::engine::packets::checksum::Sum;
 use crate::engine::packets::vnet::{self, Gso, GsoKind, PartialChecksum, VnetHeader};
-use crate::engine::tun::open_device;
+use crate::engine::tun::{open_device, persist};
 use crate::model::observed::TAP;
 use crate::model::state::Mac;
 
@@ -32,10 +32,7 @@ const JOINED_MAX: usize = 64;
 
 /// Creates the device in the calling thread's namespace. It outlives this process, and so do its FDB entries.
 pub(crate) fn create() -> io::Result<()> {
-    let device = TapDevice::open()?;
-    // SAFETY: the request takes a number.
-    let result = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETPERSIST as _, 1 as c_int) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    persist(&TapDevice::open()?.fd)
 }
 
 /// An open TAP device. It does not block, and keeps its namespace alive.

@@ -36,7 +36,7 @@ pub(crate) struct InterfaceKeys {
 }
 
 impl KeyPair {
-    fn new(key: &PrivateKey) -> KeyPair {
+    pub(crate) fn new(key: &PrivateKey) -> KeyPair {
         let private = StaticSecret::from(key.0);
         let public = x25519::PublicKey::from(&private);
         KeyPair {

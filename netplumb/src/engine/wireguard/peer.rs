@@ -169,7 +169,7 @@ impl PeerTunnel {
     /// Sends the first `length` bytes of the message buffer.
     fn send(&mut self, length: usize, output: &mut dyn Output) {
         if self.has_endpoint() {
-            output.send_message(self.endpoint, length);
+            output.send_message(self.endpoint.into(), length);
             self.sent += length as u64;
         }
     }

@@ -34,7 +34,7 @@ const REJECT_AFTER_MESSAGES: u64 = u64::MAX - (1 << 13);
 const ERRORS_PER_SECOND: u32 = 100;
 
 /// Number of bits in a session index that boringtun lets the caller choose.
-const INDEX_BITS: u32 = 24;
+pub(crate) const INDEX_BITS: u32 = 24;
 /// Number of index bits that hold the peer's slot. The remaining bits hold the session number.
 const SLOT_BITS: u32 = INDEX_BITS - NUMBER_BITS;
 
@@ -278,7 +278,7 @@ impl Tunnels {
                     self.counters.rate_limited += 1;
                     if self.by_endpoint.contains_key(&from) {
                         let length = cookie.len();
-                        cx.output.send_message(from, length);
+                        cx.output.send_message(from.into(), length);
                     }
                     return None;
                 }
@@ -329,7 +329,7 @@ impl Tunnels {
     }
 
     fn handle_data(&mut self, index: u32, from: SocketAddrV4, message: &[u8], cx: &mut Context<'_>) {
-        if counter(message) >= REJECT_AFTER_MESSAGES {
+        if has_invalid_counter(message) {
             self.counters.malformed += 1;
             return;
         }
@@ -443,11 +443,11 @@ impl Tunnels {
     }
 }
 
-/// The counter of a data message. The message's length has already been checked (whitepaper, 5.4.6).
-fn counter(message: &[u8]) -> u64 {
+/// Whether a data message is past the limit. Its length has already been checked (whitepaper, 5.4.6).
+pub(crate) fn has_invalid_counter(message: &[u8]) -> bool {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&message[8..16]);
-    u64::from_le_bytes(bytes)
+    u64::from_le_bytes(bytes) >= REJECT_AFTER_MESSAGES
 }
 
 struct ErrorBudget {
