@@ -7,6 +7,7 @@
 
 pub mod engine;
 pub mod error;
+pub mod gate;
 pub mod kernel;
 mod linux;
 mod model;

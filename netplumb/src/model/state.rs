@@ -271,6 +271,9 @@ pub struct Mac(pub [u8; 6]);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublicKey(pub [u8; 32]);
 
+/// The MTU of a guest's tunnel. WireGuard's usual 1,420 bytes do not pass some mobile networks.
+pub const GUEST_MTU: u32 = 1280;
+
 /// A WireGuard private key. Never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey(pub [u8; 32]);
