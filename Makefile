@@ -196,12 +196,13 @@ bench-kernel: ## benchmarks on kernel WireGuard, in QEMU [ONLY=attach,first-call
 	$(CARGO) build --release -p node -p bench --bin warren --bin warren-bench
 	@BENCH=$(ONLY) tests/kernel/run
 
-fuzz: ## fuzz the resolver and link datagrams: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
+fuzz: ## fuzz the resolver, link datagrams and the guests' port: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
 	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: cargo install cargo-fuzz" >&2; exit 1; }
 	@mkdir -p resolver/fuzz/corpus/answer
 	WARREN_CORPUS=$(CURDIR)/resolver/fuzz/corpus/answer $(CARGO) test -p resolver --test corpus
 	cd resolver && cargo +nightly fuzz run answer -- -max_total_time=$(or $(SECONDS),60) -max_len=4300
 	cd gossip && cargo +nightly fuzz run datagram -- -max_total_time=$(or $(SECONDS),60) -max_len=70000
+	cd netplumb && cargo +nightly fuzz run gate -- -max_total_time=$(or $(SECONDS),60) -max_len=65000 -len_control=5
 
 reference: ## write docs/reference from the code
 	WARREN_WRITE_REFERENCE=1 $(CARGO) test --workspace --lib -- --quiet reference_pages_are_current

@@ -4,7 +4,11 @@
 //! Unlike the engine's peers, guests change their addresses, and the port faces the Internet.
 
 mod event_loop;
+#[cfg(feature = "testing")]
+pub mod fixtures;
 mod guest_tunnel;
+#[cfg(test)]
+mod tests;
 mod tunnels;
 
 use std::collections::BTreeMap;
