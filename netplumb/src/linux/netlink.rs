@@ -6,6 +6,7 @@
 mod apply;
 mod container;
 mod echo;
+pub mod guest;
 mod link;
 mod observe;
 pub mod offload_probe;

@@ -9,6 +9,7 @@
 
 mod content;
 pub mod flows;
+pub(crate) mod guest;
 mod messages;
 mod protocol;
 pub mod redirect;

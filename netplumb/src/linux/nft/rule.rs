@@ -29,7 +29,7 @@ pub(super) const NFPROTO_IPV6: u8 = 10;
 pub(super) const NETWORK_HEADER: u32 = 1;
 pub(super) const TRANSPORT_HEADER: u32 = 2;
 const IFNAMSIZ: usize = 16;
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 
 /// Offset of an address in the network header.
 pub(super) const SOURCE4: u32 = 12;
@@ -193,7 +193,7 @@ fn rewrite(
 }
 
 /// `<address at offset> address, meta l4proto protocol`.
-fn packets(address_offset: u32, address: Ipv4Addr, protocol: u8) -> Rule {
+pub(super) fn packets(address_offset: u32, address: Ipv4Addr, protocol: u8) -> Rule {
     vec![
         meta(MetaKey::Nfproto),
         compare(Operator::Equal, vec![NFPROTO_IPV4]),

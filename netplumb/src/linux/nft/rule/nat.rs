@@ -46,22 +46,26 @@ pub(crate) fn chain() -> Vec<ChainAttribute> {
 pub(crate) fn rules(listener: SocketAddrV4) -> Vec<Rule> {
     let translate = |protocol| {
         let mut rule = packets(DESTINATION4, *listener.ip(), protocol);
-        let attributes = vec![
-            number(NFTA_NAT_TYPE, NFT_NAT_DNAT),
-            number(NFTA_NAT_FAMILY, NFPROTO_IPV4.into()),
-            number(NFTA_NAT_REG_ADDR_MIN, Register::Reg2.into()),
-            number(NFTA_NAT_REG_PROTO_MIN, Register::Reg1.into()),
-        ];
-        rule.extend([
-            zone(NFTA_CT_DREG),
-            compare(Operator::Equal, ZONE.to_ne_bytes().to_vec()),
-            immediate(listener.port().to_be_bytes().to_vec()),
-            immediate_into(Register::Reg2, listener.ip().octets().to_vec()),
-            other("nat", attributes),
-        ]);
+        rule.extend([zone(NFTA_CT_DREG), compare(Operator::Equal, ZONE.to_ne_bytes().to_vec())]);
+        rule.extend(translation(listener));
         rule
     };
     [UDP, TCP].map(translate).into()
+}
+
+/// `dnat to <address>:<port>`.
+pub(crate) fn translation(to: SocketAddrV4) -> Rule {
+    let attributes = vec![
+        number(NFTA_NAT_TYPE, NFT_NAT_DNAT),
+        number(NFTA_NAT_FAMILY, NFPROTO_IPV4.into()),
+        number(NFTA_NAT_REG_ADDR_MIN, Register::Reg2.into()),
+        number(NFTA_NAT_REG_PROTO_MIN, Register::Reg1.into()),
+    ];
+    vec![
+        immediate(to.port().to_be_bytes().to_vec()),
+        immediate_into(Register::Reg2, to.ip().octets().to_vec()),
+        other("nat", attributes),
+    ]
 }
 
 /// Rules that select queries for NAT: `ip daddr <address> dport 53 ct original zone set <ZONE> accept`. They must run

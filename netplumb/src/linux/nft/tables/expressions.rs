@@ -24,8 +24,8 @@ const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 
 /// States of conntrack.
 pub(super) const INVALID: u32 = 1;
-pub(super) const ESTABLISHED: u32 = 2;
-pub(super) const RELATED: u32 = 4;
+pub(crate) const ESTABLISHED: u32 = 2;
+pub(crate) const RELATED: u32 = 4;
 
 /// A set with keys of this type and length, and further attributes.
 pub(crate) fn set(
@@ -73,7 +73,7 @@ fn lookup(name: &str, last: Lookup) -> Expression {
     )
 }
 
-pub(super) fn meta_is(key: MetaKey, value: Vec<u8>) -> Rule {
+pub(crate) fn meta_is(key: MetaKey, value: Vec<u8>) -> Rule {
     vec![meta(key), compare(Operator::Equal, value)]
 }
 
@@ -105,7 +105,7 @@ pub(super) enum ConntrackKey {
     Destination = 20,
 }
 
-pub(super) fn state(state: u32) -> Rule {
+pub(crate) fn state(state: u32) -> Rule {
     vec![
         conntrack(ConntrackKey::State),
         and(state.to_ne_bytes().to_vec()),
