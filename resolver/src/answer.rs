@@ -144,7 +144,7 @@ fn answer_inside(
         (Content::Stable(zone, address), rtype::A | rtype::ANY) => {
             reply.answer_one(rtype::A, zone.ttl_s(), |out| out.extend_from_slice(&address.octets()));
         }
-        (Content::Records(_, records), rtype::AAAA) if !records.aaaa.is_empty() => {
+        (Content::Records(_, records), rtype::AAAA) if scope.has_ipv6() && !records.aaaa.is_empty() => {
             reply.answer(&records.aaaa, rng)
         }
         (Content::Records(zone, records), rtype::TXT) if !records.txt.is_empty() => {

@@ -32,6 +32,7 @@ pub struct Scope {
     name_server: Ipv4Addr,
     zones: ScopeZones,
     forward: bool,
+    has_ipv6: bool,
     project_prefix: Option<Vec<u8>>,
     /// The namespace of a pod or an allocation, if its apps have it in their names.
     namespace: Option<String>,
@@ -63,6 +64,7 @@ impl Scope {
             name_server,
             zones,
             forward,
+            has_ipv6: true,
             project_prefix: None,
             namespace: None,
             namespace_names: BTreeSet::new(),
@@ -115,6 +117,16 @@ impl Scope {
         own: impl IntoIterator<Item = &'n str>,
     ) -> Scope {
         Scope { stable, own: own.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
+    }
+
+    /// Sets whether private names have their AAAA records.
+    #[must_use]
+    pub fn with_ipv6(self, has_ipv6: bool) -> Scope {
+        Scope { has_ipv6, ..self }
+    }
+
+    pub(crate) fn has_ipv6(&self) -> bool {
+        self.has_ipv6
     }
 
     /// The zones in their original order. Empty while they are not ready.

@@ -120,6 +120,8 @@ struct Visible {
     networks: BTreeSet<NetworkId>,
     /// Whether other names are forwarded. Each network of the container has to allow it.
     forward: bool,
+    /// A guest's tunnel carries no IPv6.
+    is_guest: bool,
     project: Option<Name>,
     namespace: Option<String>,
     namespace_names: BTreeSet<Name>,
@@ -133,6 +135,7 @@ impl Visible {
         let mut visible = Visible {
             networks: BTreeSet::new(),
             forward: true,
+            is_guest: false,
             project: None,
             namespace: None,
             namespace_names: BTreeSet::new(),
@@ -147,7 +150,8 @@ impl Visible {
         self.networks.insert(entry.network);
         self.project = self.project.take().or_else(|| entry.discovery.project.clone());
         self.namespace = self.namespace.take().or_else(|| entry.namespace().map(str::to_owned));
-        self.forward &= entry.claim.forwards();
+        self.forward &= entry.resolves_public_names();
+        self.is_guest |= entry.discovery.guest;
         self.hidden.extend(dns.hidden.for_member(entry));
         self.namespace_names.extend(dns.namespaces.for_member(entry));
         self.stable.add(entry, &dns.reachable);
@@ -417,6 +421,7 @@ impl DnsService {
         visible
             .stable
             .apply(scope(&self.dns, zones, self.is_synced, visible.forward))
+            .with_ipv6(!visible.is_guest)
             .in_project(visible.project.as_ref().map(Name::as_str))
             .in_namespace(visible.namespace.as_deref(), visible.namespace_names.iter().map(Name::as_str))
             .hiding(visible.hidden.iter().map(Name::as_str))

@@ -147,6 +147,7 @@ pub fn call(
         forward: what.forward.map(|forward| forward == Switch::On),
         dotted_names: Vec::new(),
         exposed: false,
+        is_guest: false,
         balance: what.balance,
         is_starting: false,
         placement: None,

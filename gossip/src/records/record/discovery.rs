@@ -49,6 +49,9 @@ pub struct Discovery {
     /// Whether it stands for a service outside of containers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exposed: bool,
+    /// Whether it stands for a laptop or a phone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub guest: bool,
 }
 
 impl Discovery {

@@ -175,6 +175,7 @@ fn the_longest_member_fits() {
         has_volume: true,
         reads_catalog: true,
         exposed: true,
+        guest: true,
     };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);

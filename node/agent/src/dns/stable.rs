@@ -42,8 +42,9 @@ impl StableScope {
     /// Adds the network of one of the container's members.
     pub fn add(&mut self, entry: &Entry, reachable: &ReachableNames) {
         if reachable.concern(entry) {
-            let zone =
-                reachable.zones.get(&entry.network).filter(|_| !reachable.unbalanced.contains(&entry.member));
+            // Windows cannot reach the range of stable addresses, so guests get the containers' own.
+            let has_balancer = !entry.discovery.guest && !reachable.unbalanced.contains(&entry.member);
+            let zone = reachable.zones.get(&entry.network).filter(|_| has_balancer);
             self.zones.insert(entry.network.to_string(), zone.cloned().unwrap_or_default());
             let app = entry.app_name.iter().filter(|_| entry.process.as_str() == "web");
             self.own.extend(

@@ -62,8 +62,12 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
             asker.parse::<MemberId>().is_ok_and(|member| member == e.member) || e.container == asker
         })
     };
-    let networks: BTreeMap<NetworkId, bool> =
-        state.journal.live().filter(is_asker).map(|e| (e.network, e.claim.forwards())).collect();
+    let networks: BTreeMap<NetworkId, bool> = state
+        .journal
+        .live()
+        .filter(is_asker)
+        .map(|e| (e.network, if asker.is_some() { e.resolves_public_names() } else { e.claim.forwards() }))
+        .collect();
     if let (Some(asker), true) = (asker, networks.is_empty()) {
         let detail = format!("{asker} is not a member on this host");
         return Err(Error::not_found(detail).hint("`warren ps` lists this host's members"));
@@ -84,11 +88,16 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
         namespace_names.extend(state.namespaces.for_member(entry));
         namespace = namespace.or(entry.namespace());
     }
+    let is_guest =
+        asker.is_some() && state.journal.live().filter(is_asker).any(|entry| entry.discovery.guest);
     let scope = scope
+        .with_ipv6(!is_guest)
         .in_namespace(namespace, namespace_names.iter().map(|name| name.as_str()))
         .hiding(hidden_names.iter().map(|name| name.as_str()));
     let mut stable = StableScope::default();
-    state.journal.live().filter(is_asker).for_each(|entry| stable.add(entry, &state.stable));
+    for entry in state.journal.live().filter(is_asker).filter(|entry| entry.discovery.guest == is_guest) {
+        stable.add(entry, &state.stable);
+    }
     let scope = if asker.is_some() { stable } else { stable.anonymous() }.apply(scope);
     let mut lookup = Lookup { name: name.to_string(), ..Lookup::default() };
     for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT] {

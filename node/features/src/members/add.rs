@@ -122,6 +122,7 @@ fn discovery(options: &AttachOptions) -> Discovery {
         aliases: options.aliases.clone(),
         dotted_names: options.dotted_names.clone(),
         exposed: options.exposed,
+        guest: options.is_guest,
         plain,
         stable,
         starting,

@@ -111,6 +111,9 @@ pub struct AttachOptions {
     /// Whether the container has a health check that has not passed yet.
     #[serde(skip)]
     pub is_starting: bool,
+    /// Whether the namespace is a guest's.
+    #[serde(skip)]
+    pub is_guest: bool,
     /// What the container's user asked for but will not get. Listed in the agent's status while the member exists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -138,6 +141,7 @@ impl AttachOptions {
             exposed: false,
             balance: None,
             is_starting: false,
+            is_guest: false,
             warnings: Vec::new(),
         }
     }

@@ -152,6 +152,11 @@ impl Entry {
         IdOrName::new(self.network, self.claim.name.clone())
     }
 
+    /// Whether its name server may forward queries. Most guests send all of theirs, and have their own Internet access.
+    pub fn resolves_public_names(&self) -> bool {
+        self.claim.forwards() || self.discovery.guest
+    }
+
     /// The app, by name if it has one.
     pub fn app(&self) -> IdOrName<AppId> {
         IdOrName::new(self.app, self.app_name.clone())
