@@ -2,6 +2,7 @@
 
 mod catalog;
 mod file;
+mod guests;
 mod lists;
 mod orchestrators;
 #[cfg(any(test, feature = "testing"))]
@@ -19,6 +20,7 @@ use gossip::text_file;
 
 pub use self::catalog::CatalogSettings;
 use self::file::ConfigFile;
+pub use self::guests::GuestSettings;
 pub use self::lists::seed;
 pub use self::orchestrators::{Kubernetes, NamespaceGrant, Nomad};
 pub use self::relay::Relay;
@@ -79,6 +81,8 @@ pub struct Config {
     pub cdi: Option<PathBuf>,
     /// The catalog.
     pub catalog: CatalogSettings,
+    /// The port for guests.
+    pub guests: GuestSettings,
     /// The Nomad client.
     pub nomad: Nomad,
     /// The Kubernetes node.
@@ -309,6 +313,7 @@ impl Config {
             watch: Vec::new(),
             cdi: None,
             catalog: CatalogSettings::default(),
+            guests: GuestSettings::default(),
             nomad: Nomad::default(),
             kubernetes: Kubernetes::default(),
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CatalogSettings, Config, DEFAULT_CDI, DEFAULT_DOCKER_SOCKET, DEFAULT_PLUGIN, DEFAULT_PODMAN_SOCKET,
-    DEFAULT_STATE_DIR, DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, Kubernetes, Nomad,
-    Relay, Thresholds, Tls, Underlay, lists,
+    DEFAULT_STATE_DIR, DEFAULT_VXLAN_PORT, Dns, Docker, FindAddress, GOSSIP_PORT, Gossip, GuestSettings,
+    Kubernetes, Nomad, Relay, Thresholds, Tls, Underlay, lists,
 };
 
 /// The maximum for `wireguard.threads`: more than any host needs.
@@ -66,6 +66,9 @@ pub(super) struct ConfigFile {
     /// The containers of all hosts, for Traefik and Prometheus.
     #[serde(default)]
     catalog: CatalogSettings,
+    /// Laptops and phones with the WireGuard app.
+    #[serde(default)]
+    guests: GuestSettings,
     /// The Nomad client on this host.
     #[serde(default)]
     nomad: Nomad,
@@ -363,6 +366,7 @@ impl ConfigFile {
             watch,
             cdi: some(self.cdi.file),
             catalog: self.catalog.check()?,
+            guests: self.guests.check()?,
             nomad: self.nomad.check(base)?,
             kubernetes: self.kubernetes.check()?,
             api_group: self.api.group,

@@ -41,6 +41,7 @@ pub(super) const KEYS: &[&str] = &[
     "cdi.file",
     "catalog.labels",
     "catalog.limited_hosts",
+    "guests.port",
     "nomad.enabled",
     "nomad.reload",
     "nomad.address",

@@ -219,7 +219,7 @@ impl Entry {
     }
 }
 
-mod private_key {
+pub(super) mod private_key {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use netplumb::state::PrivateKey;

@@ -10,7 +10,10 @@ use gossip::record::NetworkRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{AbsentHost, Entry, FormerAddresses, Forward, Inventories, Invitations, LearnedPaths, Removals};
+use super::{
+    AbsentHost, Entry, FormerAddresses, Forward, Guest, GuestBook, Inventories, Invitations, LearnedPaths,
+    Removals,
+};
 use crate::host::policy::{Denials, Enforcement, Rulebook};
 
 /// A part of the journal.
@@ -58,6 +61,8 @@ pub struct HostItems {
     pub denials: Denials,
     /// The forwards that were stored with `-d`, by id.
     pub forwards: Arc<BTreeMap<String, Forward>>,
+    /// The laptops and phones that may connect.
+    pub guest_book: Option<Arc<GuestBook>>,
 }
 
 impl HostItems {
@@ -77,7 +82,13 @@ impl HostItems {
             (ItemFile::ENFORCED, &mut self.enforced),
             (ItemFile::DENIALS, &mut self.denials),
             (ItemFile::FORWARDS, &mut self.forwards),
+            (ItemFile::GUESTS, &mut self.guest_book),
         ]
+    }
+
+    /// All guests, also expired ones.
+    pub fn guests(&self) -> impl Iterator<Item = &Guest> {
+        self.guest_book.iter().flat_map(|book| book.guests.values())
     }
 
     /// The items to store. An empty field has none.
@@ -127,6 +138,8 @@ impl ItemFile {
     pub const FORMER_ADDRESSES: Self = Self { name: "former-addresses.json", is_essential: false };
     /// For [`HostItems::forwards`].
     pub const FORWARDS: Self = Self { name: "forwards.json", is_essential: true };
+    /// For [`HostItems::guest_book`].
+    pub const GUESTS: Self = Self { name: "guests.json", is_essential: true };
     const INHERITED: Self = Self { name: "inherited.json", is_essential: false };
     const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };
     /// For [`HostItems::paths`].
