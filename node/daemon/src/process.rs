@@ -143,6 +143,7 @@ async fn serve(
         wireguard,
     };
     let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
+    tasks.spawn(agent.guests.clone().run());
     tasks.spawn(follow_networks);
     tasks.spawn(catalog::serve(agent.catalog.clone(), engine));
     tasks.spawn(carry_packets(agent.handle.clone(), agent.kernel.clone(), wire.links()));

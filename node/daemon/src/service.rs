@@ -137,6 +137,10 @@ pub fn exit_on_panic() {
             tracing::error!("dropped a DNS query: panic at {place}: {why}");
             return;
         }
+        if netplumb::gate::is_panic_contained() {
+            tracing::error!("dropped packets at the guests' port: panic at {place}: {why}");
+            return;
+        }
         if gossip::is_panic_contained() {
             tracing::error!("restarting gossip: panic at {place}: {why}");
             return;

@@ -43,6 +43,7 @@ use crate::certificates::clocks;
 use crate::certificates::{Certificates, Issuer};
 use crate::diagnosis;
 use crate::forwards::Forwards;
+use crate::guests::Guests;
 use crate::members::{KeyRotation, Members, Search, release_dead_entries};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
@@ -161,6 +162,7 @@ where
     diagnosis::start(&handle, &mut registry, &kernel);
     let catalog = catalog::start(&handle, &mut registry, &config);
     let features = Features {
+        guests: Guests::start(&handle, &mut registry, &config, members.clone()),
         members,
         keys: KeyRotation::start(&handle, &mut registry, config.rotate_keys),
         networks: NetworkAdmin::start(&handle, &mut registry),

@@ -14,6 +14,7 @@ pub mod connections;
 pub mod diagnosis;
 #[allow(missing_docs, reason = "public only for the crates of `node`")]
 pub mod forwards;
+pub mod guests;
 pub mod members;
 pub mod networks;
 pub mod paths;

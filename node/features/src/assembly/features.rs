@@ -7,6 +7,7 @@ use node_agent::{Findings, Handle};
 use crate::catalog::Catalog;
 use crate::certificates::Issuer;
 use crate::forwards::Forwards;
+use crate::guests::Guests;
 use crate::members::{KeyRotation, Members};
 use crate::networks::NetworkAdmin;
 use crate::paths::Paths;
@@ -42,6 +43,8 @@ pub struct Features<K, S> {
     pub catalog: Arc<Catalog>,
     /// Keeps `warren forward -d` and `warren expose -d` running.
     pub forwards: Arc<Forwards>,
+    /// Lets laptops and phones connect.
+    pub guests: Arc<Guests<K>>,
     /// Notices connections that keep failing.
     pub failures: FailureWatch,
     /// What the features find wrong.
