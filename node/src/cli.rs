@@ -15,6 +15,7 @@ mod engine;
 mod explain;
 mod expose;
 mod forward;
+mod guest;
 mod help;
 mod hosts;
 mod invite;
@@ -95,6 +96,9 @@ enum RootCommand {
     Forward(forward::ForwardArgs),
     /// Give a database or another service outside of containers a name in a private network
     Expose(expose::ExposeArgs),
+    /// Let a laptop or a phone join private networks with the WireGuard app
+    #[command(visible_alias = "guests")]
+    Guest(guest::GuestArgs),
     /// Run a stored forward. The agent starts it
     #[command(hide = true)]
     ServeForward(forward::commands::ServeForwardArgs),
@@ -230,6 +234,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Run(args) => run::run(&client, args),
         RootCommand::Forward(args) => forward::run(&client, args, &out),
         RootCommand::Expose(args) => expose::run(&client, args, &out),
+        RootCommand::Guest(args) => guest::run(&client, &args, &out),
         RootCommand::ServeForward(args) => forward::commands::serve(&client, &args, &out),
         RootCommand::Allow(args) => rules::allow(&client, &args, &out),
         RootCommand::Rules(args) => rules::run(&client, &args, &out),

@@ -84,6 +84,7 @@ pub(super) async fn metrics(
     let ledger = state.ledger();
     let mut samples = super::metrics::sample(&api.metrics, &state, &ledger, &traffic);
     api.agent.paths.sample(&mut samples, &state);
+    api.agent.guests.sample(&mut samples, &state);
     api.agent.rules.sample(&mut samples);
     api.agent.traffic.sample(&mut samples, &state, &api.agent.kernel).await;
     api.agent.findings.sample(&mut samples, state, ledger).await?;

@@ -11,8 +11,8 @@ use node_state::error::ErrorKind::{Conflict, Failed, NotFound, PermissionDenied,
 use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
 use super::v1::{
-    catalog, diagnose, drain, findings, forwards, hosts, invitations, map, members, names, networks, region,
-    reset, rotate_keys, rules, status, traffic,
+    catalog, diagnose, drain, findings, forwards, guests, hosts, invitations, map, members, names, networks,
+    region, reset, rotate_keys, rules, status, traffic,
 };
 use super::{ApiState, openapi, page};
 
@@ -38,6 +38,7 @@ pub(super) fn private() -> ApiRouter<ApiState> {
         .merge(traffic_routes())
         .merge(catalog_routes())
         .merge(forward_routes())
+        .merge(guest_routes())
         .merge(host_routes())
         .api_route("/metrics", get_with(metrics, metrics_operation))
         .api_route(
@@ -80,7 +81,7 @@ fn member_routes() -> ApiRouter<ApiState> {
             operation(
                 "detach",
                 "Detaches a container from a network, and cancels an attach in progress.",
-                &[NotFound, Unavailable, Failed],
+                &[NotFound, Conflict, Unavailable, Failed],
             ),
         ),
     )
@@ -308,6 +309,23 @@ fn forward_routes() -> ApiRouter<ApiState> {
         .api_route("/v1/forwards", get_with(forwards::list, list).post_with(forwards::add, add))
         .api_route("/v1/forwards/{id}", delete_with(forwards::remove, remove))
         .api_route("/v1/forwards/{id}/restart", post_with(forwards::restart, restart))
+}
+
+fn guest_routes() -> ApiRouter<ApiState> {
+    let list = operation("listGuests", "Asks all hosts for their guests.", &[]);
+    let add = operation(
+        "addGuest",
+        "Lets a laptop or a phone connect to this host. Only this response has its file.",
+        &[NotFound, Conflict, PermissionDenied, Unavailable, Timeout, Failed],
+    );
+    let remove = operation(
+        "removeGuest",
+        "Removes a guest of this host, and cuts its connections.",
+        &[NotFound, Unavailable, Failed],
+    );
+    ApiRouter::new()
+        .api_route("/v1/guests", get_with(guests::list, list).post_with(guests::add, add))
+        .api_route("/v1/guests/{name}", delete_with(guests::remove, remove))
 }
 
 fn host_routes() -> ApiRouter<ApiState> {

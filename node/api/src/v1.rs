@@ -7,6 +7,7 @@ pub(crate) mod drain;
 pub(crate) mod find;
 pub(crate) mod findings;
 pub(crate) mod forwards;
+pub(crate) mod guests;
 pub(crate) mod hosts;
 pub(crate) mod invitations;
 pub(crate) mod lookup;

@@ -6,7 +6,7 @@ use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Everyday", &["up", "invite", "status", "ps", "hosts", "network", "down"]),
-    ("Connect programs outside of containers", &["forward", "expose"]),
+    ("Connect programs outside of containers", &["forward", "expose", "guest"]),
     ("Restrict traffic", &["allow", "rules"]),
     ("Find problems", &["doctor", "explain", "catalog", "ping", "dns", "events"]),
     ("Watch traffic", &["map", "top", "requests", "metrics"]),

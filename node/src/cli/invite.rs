@@ -99,7 +99,7 @@ pub fn text(invitation: &Invitation, ttl_s: u64, flags: &str) -> Vec<String> {
 }
 
 /// Reads a duration such as `90m`.
-fn seconds(text: &str) -> Result<u64, String> {
+pub fn seconds(text: &str) -> Result<u64, String> {
     let read = humantime::parse_duration(text.trim());
     read.map(|duration| duration.as_secs())
         .map_err(|_| "expected numbers with s, m, h or d, such as 90m or 1h30m".to_owned())

@@ -243,6 +243,12 @@ pub fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{word}: {}", printable(text));
 }
 
+/// Prints a result to standard error, for a command whose standard output is a file.
+pub fn say(text: &str) {
+    // Ignore write errors: standard error may be closed.
+    let _ = writeln!(std::io::stderr(), "{}", printable(text));
+}
+
 /// Asks whether to go on. Without a terminal, the answer is no.
 pub fn ask(what: &str) -> bool {
     let mut answer = String::new();

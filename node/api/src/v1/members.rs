@@ -15,7 +15,7 @@ use node_features::region::seeds_unreachable;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::host::allocation::MemberKey;
-use node_state::host::model::Entry;
+use node_state::host::model::{Entry, Guest};
 use node_state::host::projection;
 use node_state::host::projection::{ListedFlags, Readiness};
 use node_state::text::{self, schema};
@@ -92,6 +92,9 @@ pub struct MemberRow {
     /// Whether it stands for a service outside of containers.
     #[serde(default)]
     pub exposed: bool,
+    /// Whether it stands for a laptop or a phone.
+    #[serde(default)]
+    pub guest: bool,
     /// The container's name; null for members of other hosts.
     pub container: Option<String>,
     /// The interface in the container; null for members of other hosts.
@@ -108,6 +111,9 @@ impl MemberRow {
 
     /// The container's name. Other hosts publish it as the first alias; without one, this is the app in parentheses.
     pub fn container_name(&self) -> String {
+        if self.guest {
+            return format!("{}.{}", self.process, Guest::APP);
+        }
         let published = || self.aliases.first().map(Name::to_string);
         let app = || format!("({})", IdOrName::new(self.app, self.app_name.clone()));
         self.container.clone().or_else(published).unwrap_or_else(app)
@@ -169,6 +175,7 @@ pub(crate) async fn list(
             listens: listening.get(member).map(listeners::written),
             aliases: record.discovery.aliases.clone(),
             exposed: record.discovery.exposed,
+            guest: record.discovery.guest,
             container: own.map(|e| e.container.clone()),
             ifname: own.map(|e| e.ifname.clone()),
         }
@@ -230,6 +237,10 @@ pub(crate) async fn detach(
     api.agent.members.cancel_attaches(network_id, &id).await;
     let entry = query.find(&api.state.borrow(), network_id, &id).cloned();
     if let Some(entry) = entry {
+        if entry.discovery.guest {
+            let error = Error::conflict(format!("{id} is a guest, and would be attached again"));
+            return Err(error.hint(format!("run `warren guest rm {}`", entry.process)).into());
+        }
         let detached = tokio::spawn(api.agent.members.clone().detach(entry)).await;
         detached.unwrap_or_else(|e| Err(Error::failed(format!("detach panicked: {e}"))))?;
         return Ok(NoContent);

@@ -3,7 +3,7 @@
 use std::iter;
 
 use gossip::View;
-use gossip::id::{HostId, IdOrName, NetworkId};
+use gossip::id::{HostId, IdOrName, NetworkId, ProcessType};
 use gossip::record::{MemberState, NetworkRecord, Toggle};
 use ipnet::{IpNet, Ipv4Net};
 use node_state::error::Error;
@@ -99,6 +99,17 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
         }
     }
 
+    // A guest that is cut off has no member.
+    for guest in local.journal.host.guests().filter(|guest| !guest.has_expired) {
+        if guest.networks.iter().any(|joined| joined.network.id(&local.here.region) == network) {
+            return Err(used_by_guest(written, &guest.name, &local.here.host));
+        }
+    }
+    for (host, _, of, _, record) in local.view.members() {
+        if *of == network && record.discovery.guest && record.state != MemberState::Released {
+            return Err(used_by_guest(written, &record.process_type, host));
+        }
+    }
     let live = local.view.members().filter(|(.., record)| record.state != MemberState::Released);
     let members = live.filter(|(_, _, of, ..)| **of == network).count();
     if members > 0 {
@@ -123,6 +134,11 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
     }
     local.journal_mut().remove_network(network);
     Ok(())
+}
+
+fn used_by_guest(network: &IdOrName<NetworkId>, name: &ProcessType, host: &HostId) -> Error {
+    Error::conflict(format!("{network} has the guest {name}"))
+        .hint(format!("run `warren guest rm {name}` on {host} first"))
 }
 
 /// Takes a network out of the runtimes of all hosts, unless a host keeps it or has members in it.
