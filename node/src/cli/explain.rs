@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use node_api::client::Client;
 use node_api::client::http::segment;
-use node_features::diagnosis::explain::{Explanation, PathEnd, Step, StepState};
+use node_features::diagnosis::explain::{Explanation, PathEnd, Step, StepKind, StepState};
 use node_state::error::Error;
 use node_state::host::projection::Readiness;
 
@@ -16,7 +16,7 @@ use super::output::{Colour, Line, Output};
                   fails. Start with the first failed step: it may be the cause of the other failures."
 )]
 pub struct ExplainArgs {
-    /// The container that connects
+    /// The container that connects, or a guest such as alice.guest
     from: String,
     /// The container to reach, optionally with a port, such as db:5432
     to: String,
@@ -47,8 +47,9 @@ fn text(explanation: &Explanation) -> Vec<Line> {
         }
     }
     lines.push(String::new().into());
+    let has_tunnel = steps.iter().any(|step| step.step == StepKind::Tunnel);
     let sum = match failed_step {
-        None if to.exposed && steps.iter().any(|step| step.state == StepState::Unknown) => {
+        None if (to.exposed || has_tunnel) && steps.iter().any(|step| step.state == StepState::Unknown) => {
             "no step has failed, but those marked with ? could not be checked".to_owned()
         }
         None => "all steps are ok".to_owned(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use gossip::id::HostId;
+use gossip::id::{HostId, ProcessType};
 use gossip::liveness::Liveness;
 use gossip::view::Host;
 use node_agent::AgentState;
@@ -15,9 +15,10 @@ use node_features::certificates::clocks::ReadClock;
 use node_features::diagnosis::ListDrift;
 use node_features::diagnosis::explain::{
     Explanation, HostSide, LinkState, PathEnd, PathQuery, PathState, PingResult, Step, balance_step,
-    check_path, listen_step, outdated_host, rules_step, target_steps,
+    check_path, listen_step, outdated_host, rules_step, target_steps, to_guest, tunnel_step,
 };
 use node_features::forwards::probe::ProbeTargets;
+use node_features::guests::now_s;
 use node_features::members::listeners;
 use node_features::networks::subnets::hidden_routes;
 use node_features::paths::echoes::{ProbeRequest, ping as ping_from, probe_targets};
@@ -71,11 +72,37 @@ pub(crate) async fn explain(
         }
         _ => (&*query.to, None),
     };
+    check_guest_is_attached(&api, &state, &query.from).await?;
     let name = &find::meant_name(&state, &api.config.dns.zone, &query.from, name);
     let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name)?;
     node_state::host::limit::check(&state.here, &state.view, from.network)?;
-    let stable = find::stable_address(&state, name, &from, &to);
+    let stable = find::stable_address(&state, name, &from, &to).filter(|_| guest_name(&api, &from).is_none());
     Ok(Json(explain_path(&api, from, to, stable, ports).await))
+}
+
+/// A guest that has expired or is cut off has no member, but its name is no mistake.
+async fn check_guest_is_attached(api: &ApiState, state: &AgentState, from: &str) -> Result<(), Error> {
+    if let Some(name) = from.strip_suffix(".guest")
+        && find::find(state, &api.config.dns.zone, from).is_empty()
+        && let Some(guest) =
+            api.agent.guests.list().await.guests.iter().find(|guest| guest.name.as_str() == name)
+    {
+        return Err(Error::not_found(guest.summary(now_s())).hint(guest.advice()));
+    }
+    Ok(())
+}
+
+/// None for a container.
+fn guest_name(api: &ApiState, end: &PathEnd) -> Option<ProcessType> {
+    let state = api.state.borrow();
+    find::record(&state.view, end)
+        .filter(|record| record.discovery.guest)
+        .map(|record| record.process_type.clone())
+}
+
+async fn guest_tunnel(api: &ApiState, from: &PathEnd) -> Option<Step> {
+    let guest = api.agent.guests.find(&from.host, &guest_name(api, from)?).await;
+    Some(tunnel_step(from, guest.as_ref(), now_s()))
 }
 
 /// `stable` and `ports` are what the client connects to, if that is known.
@@ -90,6 +117,10 @@ pub(crate) async fn explain_path(
     if let Some(host) = [from.host.clone(), to.host.clone()].into_iter().find(is_outdated) {
         return outdated_host(from, to, &host);
     }
+    if guest_name(api, &to).is_some() {
+        return to_guest(from, to);
+    }
+    let tunnel = guest_tunnel(api, &from).await;
     let path = async {
         let request = DescribePath(Some(to.host.clone()).filter(|host| *host != from.host)?);
         api.agent.handle.ask(&from.host, &request, STATE_TIMEOUT).await.ok()
@@ -105,7 +136,7 @@ pub(crate) async fn explain_path(
         stable.map(|address| balance_step(address, &from, &near)),
         listen_step(&to, listening.get(&to.member), ports),
     );
-    let others = balance.into_iter().chain(rules).chain([listen]).chain(targets).collect();
+    let others = tunnel.into_iter().chain(balance).chain(rules).chain([listen]).chain(targets).collect();
     check_path(from, to, &near, &far, path.and_then(link_state).as_ref(), others)
 }
 

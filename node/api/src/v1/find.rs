@@ -224,10 +224,17 @@ pub fn find_any(state: &AgentState, zone: &str, text: &str) -> Result<Vec<PathEn
         // A short name means the type `web`, and the map writes a type after its app.
         let meant = live(&state.view).find_map(|(.., record)| {
             let (app, process) = (record.app_name.as_ref()?, &record.process_type);
-            (app.as_str() == text || format!("{app}.{process}") == text).then(|| format!("{process}.{app}"))
+            let is_guest = record.discovery.guest && process.as_str() == text;
+            (is_guest || app.as_str() == text || format!("{app}.{process}") == text)
+                .then(|| format!("{process}.{app}"))
         });
-        let hint =
-            meant.map(|name| format!("did you mean {name}? Only the type web has the app's short name"));
+        let hint = meant.map(|name| {
+            if name.ends_with(".guest") {
+                format!("did you mean {name}?")
+            } else {
+                format!("did you mean {name}? Only the type web has the app's short name")
+            }
+        });
         return Err(
             Error::not_found(detail).hint(hint.unwrap_or("`warren ps -a` lists all members".to_owned()))
         );

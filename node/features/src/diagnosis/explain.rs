@@ -1,6 +1,7 @@
 //! Checks every step of the path from one container to another, to find the first one that fails. Pure: the agents of
 //! both hosts collect the facts ([`PathState`], [`ProbeResults`]), and [`check_path`] evaluates them.
 
+mod guest;
 mod listen;
 mod state;
 mod steps;
@@ -19,6 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use crate::paths::echoes::PingResult;
+pub use guest::{to_guest, tunnel_step};
 pub use listen::listen_step;
 pub use listen::target_steps;
 pub use state::PathInputs;
@@ -181,6 +183,8 @@ pub type LinkState = Result<String, (String, String)>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum StepKind {
+    /// A guest's device is connected. This step is left out for containers.
+    Tunnel,
     /// The name resolves to the address.
     Dns,
     /// The stable address leads to a member. This step is left out for other names.

@@ -32,6 +32,7 @@ pub fn check_path(
     let (last, of_tables): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|step| step.step == StepKind::Listen);
     let mut steps = [vec![path.dns()], of_tables].concat();
+    steps.sort_by_key(|step| step.step != StepKind::Tunnel);
     steps.extend(both(record));
     steps.extend(both(claim));
     // Without a link, an agent that runs does not respond either.
