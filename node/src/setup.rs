@@ -6,6 +6,7 @@ pub(crate) mod delivery;
 pub(crate) mod download;
 pub(crate) mod files;
 pub(crate) mod firewall;
+pub(crate) mod guests;
 pub(crate) mod host_key;
 pub(crate) mod init;
 pub(crate) mod inspection;

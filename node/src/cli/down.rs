@@ -13,7 +13,7 @@ use node_runtimes::disconnections;
 use node_runtimes::removal::{Disconnected, NetworkRemoval};
 use node_state::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
 use node_state::error::Error;
-use node_state::text::count;
+use node_state::text::{count, some_names};
 use serde::Serialize;
 
 use super::output::{self, Output};
@@ -24,7 +24,7 @@ use crate::setup::init::{self, image, openrc, systemd};
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
-use crate::setup::{firewall, orchestrators, program};
+use crate::setup::{firewall, guests, orchestrators, program};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -305,7 +305,11 @@ fn losses(
                  any more"
             .to_owned(),
     });
-    members.into_iter().chain(key).collect()
+    let guests = guests::names(config);
+    let guests = (!guests.is_empty()).then(|| {
+        format!("{} ({}) would lose access for good", count(guests.len(), "guest"), some_names(&guests))
+    });
+    guests.into_iter().chain(members).chain(key).collect()
 }
 
 /// Asks whether to go on. Without a terminal, the answer is no.

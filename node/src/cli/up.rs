@@ -144,8 +144,8 @@ fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     config = settings.check(&address::find)?;
     process::check_underlay(&config)?;
     check_vxlan_port(&config)?;
-    let has_opened_ports =
-        args.open_firewall && firewall::open(&config, &firewall::ports(&config), None, output::note)?;
+    let has_opened_ports = args.open_firewall
+        && firewall::open(&config, &firewall::ports_with_guests(&config), None, output::note)?;
     if !args.open_firewall
         && let Some(Blockage { what, command }) = firewall::blockage(&config)
     {

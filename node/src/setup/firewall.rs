@@ -76,6 +76,15 @@ pub fn ports(config: &Config) -> Vec<HostPort> {
     ports
 }
 
+/// The same, and the port for guests if this host has any.
+pub fn ports_with_guests(config: &Config) -> Vec<HostPort> {
+    let mut ports = ports(config);
+    if !super::guests::names(config).is_empty() {
+        ports.push(HostPort::Udp(config.guests.port));
+    }
+    ports
+}
+
 /// The addresses of the other hosts, as far as this one has stored them. Those of remote hosts are unknown.
 fn other_hosts(config: &Config) -> BTreeSet<IpAddr> {
     let known = known_hosts(&config.state_dir).unwrap_or_default();

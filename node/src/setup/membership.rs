@@ -10,11 +10,12 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use node_agent::store::{DirStore, Store as _, known_hosts, lock_directory};
 use node_api::client::Client;
-use node_api::{HostDiagnosis, ResetRequest, ResetResponse, Status};
+use node_api::{HostDiagnosis, MemberRow, ResetRequest, ResetResponse, Status};
 use node_state::config::Config;
 use node_state::error::Error;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::guests;
 use super::init;
 use super::pause;
 use super::progress::Progress;
@@ -43,7 +44,8 @@ impl Membership {
         if let Some(agent) = agent_status(config)? {
             let other_hosts = agent.hosts.values().sum::<usize>().saturating_sub(1);
             let other_issuers = agent.issuers.iter().filter(|host| **host != agent.host).cloned().collect();
-            return Ok(Membership { members: agent.members, other_hosts, other_issuers, agent: Some(agent) });
+            let members = agent.members.saturating_sub(guest_members(config));
+            return Ok(Membership { members, other_hosts, other_issuers, agent: Some(agent) });
         }
         if !config.state_dir.exists() {
             return Ok(Membership { members: 0, other_hosts: 0, other_issuers: Vec::new(), agent: None });
@@ -51,7 +53,11 @@ impl Membership {
         let stored = DirStore::open(&config.state_dir).and_then(|store| store.load());
         let stored =
             stored.map_err(|e| Error::failed(format!("cannot read {}: {e}", config.state_dir.display())))?;
-        let members = stored.entries.iter().filter(|entry| entry.state != MemberState::Released).count();
+        let members = stored
+            .entries
+            .iter()
+            .filter(|entry| entry.state != MemberState::Released && !entry.discovery.guest)
+            .count();
         let known = known_hosts(&config.state_dir).unwrap_or_default();
         let issuers = known.iter().filter_map(KnownHost::host_record).filter(|record| record.issues);
         let other_issuers = issuers.map(|record| record.name).collect();
@@ -127,6 +133,18 @@ impl Membership {
         }
         Ok(())
     }
+}
+
+/// How many of the running agent's members are no containers, but guests.
+fn guest_members(config: &Config) -> usize {
+    if guests::names(config).is_empty() {
+        return 0;
+    }
+    let members: Vec<MemberRow> = Client::new(config.socket()).get("/v1/members").unwrap_or_default();
+    members
+        .iter()
+        .filter(|row| row.guest && row.host == config.host && row.state != MemberState::Released)
+        .count()
 }
 
 /// The status of the running agent. None if there is none, or if it was only another attempt of one that cannot start.

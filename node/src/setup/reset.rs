@@ -24,7 +24,7 @@ use super::progress::Progress;
 /// How much of the journal a reset removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ResetScope {
-    /// Networks, rules and forwards stay for the next agent.
+    /// Networks, rules, forwards and guests stay for the next agent.
     Members,
     Everything,
 }
@@ -73,6 +73,7 @@ async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogAr
     for file in stored.entries.iter().filter_map(|entry| entry.resolv_conf.as_ref()) {
         node_agent::dns::remove_name_server(file, config.dns.listen);
     }
+    node_features::guests::remove_namespaces(&config.run_dir)?;
     kernel.remove_orphans(&OwnedObjects::default()).await?;
     for id in stored.items().keys() {
         if scope == ResetScope::Everything || matches!(id, ItemId::Member(_)) {

@@ -1,7 +1,7 @@
 //! Checks the firewall for the ports that no probe between the hosts tries.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use node_features::forwards::ForwardRow;
 use node_state::config::Config;
@@ -9,6 +9,7 @@ use node_state::host::model::{ForwardCommand, PortAddress};
 
 use super::checks::{self, CheckResult};
 use crate::setup::firewall::{Access, Firewall, HostPort};
+use crate::setup::guests;
 
 /// One result for each listener that is blocked.
 pub(super) fn blocked(config: &Config, forwards: &[ForwardRow]) -> Vec<CheckResult> {
@@ -25,6 +26,15 @@ pub(super) fn blocked(config: &Config, forwards: &[ForwardRow]) -> Vec<CheckResu
             address.ip(),
             HostPort::Tcp(address.port()),
             "hosts whose network blocks UDP",
+        ));
+    }
+
+    if !guests::names(config).is_empty() {
+        results.extend(check(
+            config,
+            Ipv4Addr::UNSPECIFIED.into(),
+            HostPort::Udp(config.guests.port),
+            "guests",
         ));
     }
 
