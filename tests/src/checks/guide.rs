@@ -33,8 +33,9 @@ pub fn steps(page: &str) -> Vec<Step> {
 fn steps_of_block(block: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in block.lines() {
-        let prompt =
-            line.split_once("# ").filter(|(host, _)| host.starts_with("host-") && !host.contains(' '));
+        let prompt = line
+            .split_once("# ")
+            .filter(|(host, _)| (host.starts_with("host-") || *host == "laptop") && !host.contains(' '));
         match (prompt, steps.last_mut()) {
             (Some((host, command)), _) => {
                 steps.push(Step { host: host.to_owned(), command: command.to_owned(), output: Vec::new() });

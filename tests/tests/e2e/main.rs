@@ -7,6 +7,7 @@ mod datapath;
 mod dns;
 mod faults;
 mod forwards;
+mod guests;
 mod install;
 mod observation;
 mod orchestrators;

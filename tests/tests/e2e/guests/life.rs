@@ -1,0 +1,187 @@
+//! Restarts, reboots, expiry, and what can break meanwhile.
+
+use std::fs;
+use std::net::UdpSocket;
+
+use tests::checks::findings::{break_and_repair, break_and_undo, wait_for_finding, wait_for_no_finding};
+use tests::faults::calendar::{Calendar, DAY};
+use tests::programs::device::{DeviceTunnel, public_device};
+use tests::{Host, Lab, Netns, eventually, lab, seconds, want};
+
+use super::{Connection, DB, add, clear_run, wait_for_state, wait_until_nothing_is_left};
+use crate::tables::shop::{App, PORT, region};
+
+fn restart(host: &Host) {
+    host.stop_agent();
+    host.restart_agent();
+}
+
+fn reboot(host: &Host) {
+    host.kill_all();
+    clear_run(host);
+    host.restart_agent();
+}
+
+#[track_caller]
+fn wait_until_stored(host: &Host, text: &str) {
+    eventually(seconds(90), &format!("guests.json has {text}"), || {
+        let stored = fs::read_to_string(host.dir().join("state/guests.json")).unwrap();
+        want(stored.contains(text), stored)
+    });
+}
+
+/// wg-access-server#66
+#[test]
+fn a_guest_outlasts_restarts_and_reboots() {
+    let lab = Lab::new("guest-restart");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _db = App::start(b, "db", "db", "");
+    let laptop = public_device(&lab, 100);
+    let file = add(a, "alice");
+    let tunnel = DeviceTunnel::up(&laptop, &file);
+    let mut connection = Connection::open(&tunnel);
+    wait_until_stored(a, r#""last_seen_s":1"#);
+
+    restart(a);
+    connection.assert_works();
+    a.kill_agent();
+    a.restart_agent();
+    connection.assert_works();
+    a.shell("warren rotate-keys").ok();
+    connection.assert_works();
+
+    let namespace = fs::read_dir(a.dir().join("run/guests/netns")).unwrap().next().unwrap().unwrap();
+    Netns::at(namespace.path()).run("ip link del guest");
+    connection.assert_works();
+
+    drop(tunnel);
+    reboot(a);
+    wait_for_state(b, "alice", "offline");
+    DeviceTunnel::up(&laptop, &file).reaches(DB, PORT);
+
+    a.stop_agent();
+    fs::write(a.dir().join("state/guests.json"), "{").unwrap();
+    a.restart_agent();
+    wait_for_finding(a, ("state-damaged", "guests.damaged"), seconds(20));
+    wait_until_nothing_is_left(a);
+
+    add(a, "alice");
+    a.stop_agent();
+    a.shell(&format!("warren reset --config {}", a.write_config().display())).ok();
+    assert!(!a.dir().join("run/guests").exists() && !a.dir().join("state/guests.json").exists());
+}
+
+#[test]
+fn a_removal_or_a_revocation_ends_a_guests_access() {
+    let lab = Lab::new("guest-removal");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _db = App::start(b, "db", "db", "");
+    let alice = DeviceTunnel::up(&public_device(&lab, 100), &add(b, "alice"));
+    let bob = DeviceTunnel::up(&public_device(&lab, 101), &add(b, "bob"));
+    let [mut lost, mut other] = [&alice, &bob].map(Connection::open);
+
+    b.shell("warren guest rm alice").ok();
+    lost.assert_is_cut();
+    other.assert_works();
+
+    // The next device of that name has another key.
+    DeviceTunnel::up(&public_device(&lab, 102), &add(b, "alice")).reaches(DB, PORT);
+    lost.assert_is_cut();
+
+    a.shell("warren region revoke b").ok();
+    wait_for_state(b, "bob", "cut-off");
+    eventually(seconds(10), "the connection is cut", || want(other.echo(seconds(1)).is_err(), ()));
+}
+
+/// wg-easy#2584
+#[test]
+fn a_guest_expires_and_no_clock_brings_it_back() {
+    let lab = Lab::new("guest-expiry");
+    let calendar = Calendar::new(&lab);
+    let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+    let [a, b, _] = &hosts;
+    for host in &hosts {
+        calendar.apply_to(host);
+    }
+    lab::start(&hosts);
+    let _db = App::start(a, "db", "db", "");
+    let tunnel = DeviceTunnel::up(&public_device(&lab, 100), &add(a, "alice --for 1d"));
+    add(a, "bob");
+
+    for error_s in [-DAY, 2 * DAY] {
+        let mut connection = Connection::open(&tunnel);
+        calendar.set_error(a, error_s);
+        wait_for_finding(a, ("guest-clock", "alice"), seconds(30));
+        eventually(seconds(10), "the connection is cut", || want(connection.echo(seconds(1)).is_err(), ()));
+        wait_for_state(a, "bob", "never-connected");
+        if error_s > 0 {
+            a.shell("warren guest add carol --network shop --for 1h").refused(6, &["clock"]);
+        }
+
+        calendar.set_error(a, 0);
+        wait_for_no_finding(a, "guest-clock", seconds(30));
+    }
+
+    // Only the wall clocks move, so WireGuard's session stays valid.
+    let mut connection = Connection::open(&tunnel);
+    for host in &hosts {
+        calendar.set_error(host, 2 * DAY);
+    }
+    wait_until_stored(a, r#""has_expired":true"#);
+    connection.assert_is_cut();
+
+    for host in &hosts {
+        calendar.set_error(host, 0);
+    }
+    restart(a);
+    wait_for_state(b, "alice", "expired");
+    a.shell("warren explain alice.guest db").refused(4, &["alice has expired", "add it again"]);
+    DeviceTunnel::up(&public_device(&lab, 101), &add(a, "alice")).reaches(DB, PORT);
+}
+
+#[test]
+fn what_keeps_a_guest_out_is_reported() {
+    let lab = Lab::new("guest-findings");
+    let [a, b] = &mut region(&lab, ["a", "b"], "");
+    let _db = App::start(a, "db", "db", "");
+    let laptop = public_device(&lab, 100);
+    let file = add(b, "alice");
+
+    break_and_undo(
+        b,
+        ("guest-port-taken", "51900"),
+        seconds(20),
+        || {
+            b.stop_agent();
+            let rival = b.netns().enter(|| UdpSocket::bind("0.0.0.0:51900")).unwrap();
+            b.restart_agent();
+            wait_for_state(b, "alice", "cut-off");
+            rival
+        },
+        drop,
+    );
+    DeviceTunnel::up(&laptop, &file).reaches(DB, PORT);
+
+    // wg-easy#735, netmaker#1677
+    for change in ["guests.port", "no longer 192.0.2.2"] {
+        b.stop_agent();
+        if change == "guests.port" {
+            b.set("guests.port", "443");
+        } else {
+            b.renumber(9);
+        }
+        b.restart_agent();
+        wait_for_finding(b, ("guest-outdated", change), seconds(20));
+
+        b.shell("warren guest rm alice").ok();
+        DeviceTunnel::up(&laptop, &add(b, "alice")).reaches(DB, PORT);
+        wait_for_no_finding(b, "guest-outdated", seconds(20));
+    }
+
+    break_and_repair(&[b], ("guest-cut-off", "drained"), seconds(30), || {
+        b.shell("warren drain --host").ok();
+        reboot(b);
+    });
+    b.shell("warren guest add bob --network shop").refused(6, &["drained"]);
+    wait_until_nothing_is_left(b);
+}
