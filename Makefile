@@ -45,7 +45,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
 	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0,0.6.0} \
 	  'make e2e-'{podman-network,newest-docker,stack,server,stock,release} 'make e2e-orchestrators PART='{1..6}/6 \
-	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make upgrade-check ON_KERNEL=1' \
+	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make '{upgrade-check,e2e-server}' ON_KERNEL=1' \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
 	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; .ci/skips; exit $$code
@@ -106,6 +106,7 @@ stack-differential: ## random stacks on two hosts, beside a Traefik on each dock
 e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; needs root [MATCH=::life::]
 	@.ci/deps test
 	@.ci/server-root >/dev/null
+	@$(if $(ON_KERNEL),.ci/laptop-root >/dev/null)
 	@echo "To repeat the server's life of this commit: make server-life SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED)"
 	previous=$$(.ci/release) && WARREN_PREVIOUS_BIN=$$previous WARREN_SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED) THREADS=$(or $(THREADS),2) $(TESTS) server
 

@@ -78,14 +78,7 @@ impl Server {
         root: &str,
         prepare: impl FnOnce(&Server),
     ) -> Server {
-        crate::programs::docker::CGROUPS.require();
-        process::need(&["systemd-nspawn", "nsenter"]);
-        let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
-        nspawn::mount_root(Path::new(root), &dir);
-
-        let mut server =
-            Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
-        server.configure();
+        let mut server = Server::unpack(lab, number, root);
         prepare(&server);
         if let Some(firewall) = firewall {
             let mut enable = Command::new("chroot");
@@ -98,6 +91,19 @@ impl Server {
             server.run("ufw allow OpenSSH && ufw --force enable").ok();
         }
         server.run(IMPORT_IMAGE).ok();
+        server
+    }
+
+    /// A machine that has not booted yet.
+    #[track_caller]
+    pub(super) fn unpack(lab: &Lab, number: u8, root: &str) -> Server {
+        crate::programs::docker::CGROUPS.require();
+        process::need(&["systemd-nspawn", "nsenter"]);
+        let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
+        nspawn::mount_root(Path::new(root), &dir);
+
+        let server = Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
+        server.configure();
         server
     }
 
@@ -120,9 +126,13 @@ impl Server {
     #[track_caller]
     pub fn move_to(&mut self, site: &HomeSite) {
         self.shut_down();
+        self.connect_to(site);
+        self.boot();
+    }
+
+    pub(super) fn connect_to(&mut self, site: &HomeSite) {
         self.switch = site.lan.netns().clone();
         self.write_network(Ipv4Addr::new(192, 168, 1, 100 + self.number), Ipv4Addr::new(192, 168, 1, 1));
-        self.boot();
     }
 
     fn write_network(&self, address: Ipv4Addr, gateway: Ipv4Addr) {

@@ -3,6 +3,7 @@
 
 mod boot;
 mod habits;
+mod laptops;
 mod life;
 mod removal;
 mod returning;

@@ -3,6 +3,7 @@
 mod collisions;
 mod differential;
 mod expose;
+mod guests;
 mod guide;
 mod traefik;
 mod two_stacks;

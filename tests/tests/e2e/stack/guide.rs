@@ -3,7 +3,7 @@
 use std::fs;
 
 use tests::checks::guide::{self, steps};
-use tests::machines::rack::Server;
+use tests::machines::rack::{Firewall, Server};
 use tests::programs::catalog::stack_program;
 use tests::programs::docker::image_of;
 use tests::underlay::internet::Internet;
@@ -18,8 +18,8 @@ docker import -c 'EXPOSE 8080' -c 'CMD trap exit TERM; echo orders 1 >/www/metri
 docker import -c 'CMD trap exit TERM; httpd -f -p 5432 & wait' /image.tar postgres
 docker tag web busybox"#;
 
-fn server(lab: &Lab, number: u8) -> Server {
-    let server = Server::rent(lab, number, None);
+pub(super) fn server(lab: &Lab, number: u8, firewall: Option<Firewall>) -> Server {
+    let server = Server::rent(lab, number, firewall);
     server.install(&process::warren());
     server.write("/root/shop/prometheus.yml", guide::file(GUIDE, "prometheus.yml"));
     let plugins = server.file("/usr/local/lib/docker/cli-plugins");
@@ -47,7 +47,7 @@ fn compose_file(omitted_mark: char) -> String {
 }
 
 #[track_caller]
-fn prints(server: &Server, command: &str, expected: &str) {
+pub(super) fn prints(server: &Server, command: &str, expected: &str) {
     eventually(seconds(90), &format!("`{command}` prints {expected:?}"), || {
         let outcome = server.run(&format!("cd shop; {command}"));
         want(outcome.stdout.contains(expected), outcome)
@@ -61,8 +61,8 @@ fn the_guide_takes_a_stack_to_two_hosts_and_it_survives_reboots() {
     let lab = Lab::new("stack");
     let internet = Internet::new(&lab);
     let site = internet.site(Nat::Masquerade, false);
-    let mut vps = server(&lab, 1);
-    let mut home = server(&lab, 2);
+    let mut vps = server(&lab, 1, None);
+    let mut home = server(&lab, 2, None);
     home.move_to(&site);
     let prometheus = [
         "/usr/bin/prometheus",

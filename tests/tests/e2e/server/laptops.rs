@@ -1,0 +1,107 @@
+//! Runs `docs/guides/guests.md` with a laptop's real programs. wg-quick uses the kernel's WireGuard if there is one, and
+//! wireguard-go otherwise. `stack::guests` runs the part about Traefik.
+
+use std::fs;
+
+use tests::checks::guide::steps;
+use tests::machines::laptop::laptop;
+use tests::machines::rack::Server;
+use tests::programs::device::setting;
+use tests::underlay::internet::Internet;
+use tests::underlay::topology::Nat;
+use tests::workloads::load::Backend;
+use tests::{Host, Lab, eventually, lab, seconds, want};
+
+use crate::guests::{GUIDE, add, start_upstream};
+
+#[test]
+fn the_guide_works_with_wg_quick_and_network_manager() {
+    let lab = Lab::new("laptops");
+    let internet = Internet::new(&lab);
+    let laptop = laptop(&lab, &internet.site(Nat::Masquerade, false));
+    let hosts =
+        [internet.public("host-a"), internet.remote("host-b", &internet.site(Nat::Masquerade, false))];
+    let [a, b] = &hosts;
+    let _upstream = start_upstream(a);
+    a.make_issuer();
+    lab::start(&hosts);
+    a.shell("warren network create shop").ok();
+    let grafana = b.container("grafana");
+    let _server = Backend::start(grafana.netns(), 3000);
+    grafana.join("shop", "grafana", "web");
+
+    follow_guide(&hosts, &laptop);
+    import_into_network_manager(a, &laptop);
+
+    laptop.run("dpkg --purge systemd-resolved && rm -f /etc/resolv.conf && dpkg -i /openresolv.deb && resolvconf -u").ok();
+    follow_guide(&hosts, &laptop);
+}
+
+fn follow_guide(hosts: &[Host; 2], laptop: &Server) {
+    let dns_settings = "grep '^[a-z]' /etc/resolv.conf";
+    let before = laptop.run(dns_settings).stdout;
+    let sections = GUIDE.split("\n## ").filter(|section| !section.starts_with("An internal site"));
+
+    for step in sections.flat_map(steps) {
+        let Some(host) = hosts.iter().find(|host| host.name() == step.host) else {
+            fs::copy(hosts[0].dir().join("shop.conf"), laptop.file("/root/shop.conf")).unwrap();
+            laptop.run(&step.command).ok();
+            prints(laptop, "curl -sS -m 5 http://grafana:3000", "ok");
+            prints(laptop, "getent ahostsv4 example.org", "198.51.100.7");
+            continue;
+        };
+
+        // These hosts share this machine's firewall and settings. `stack::guests` has a host with its own.
+        let command = step.command.replace("--open-firewall", "");
+        let outcome = host.shell(&format!("exec 2>&1; cd {}; {command}", host.dir().display()));
+        for line in &step.output {
+            assert!(without_numbers(&outcome.stdout).contains(&without_numbers(line)), "{line}: {outcome:?}");
+        }
+        outcome.ok();
+    }
+
+    assert_ne!(laptop.run("curl -sS -m 2 http://grafana.shop.internal:3000").code, 0);
+    laptop.run("wg-quick down ./shop.conf").ok();
+    eventually(seconds(10), "the laptop has its own DNS back", || {
+        want(laptop.run(dns_settings).stdout == before, &before)
+    });
+    hosts[0].shell("warren guest rm alice-phone && warren network update shop --rules off").ok();
+}
+
+/// Ages vary, and with them the widths of columns.
+fn without_numbers(text: &str) -> String {
+    text.replace(|character: char| character.is_ascii_digit() || character == ' ', "")
+}
+
+fn import_into_network_manager(host: &Host, laptop: &Server) {
+    let file = add(host, "alice");
+    laptop.write("/root/shop.conf", &file);
+    // systemd-networkd has the laptop's own interface.
+    laptop.write(
+        "/etc/NetworkManager/conf.d/lab.conf",
+        "[keyfile]\nunmanaged-devices=*,except:interface-name:shop\n",
+    );
+    let import = GUIDE.split('`').find(|text| text.starts_with("nmcli")).unwrap();
+    laptop.run(&format!("systemctl start NetworkManager && {import}")).ok();
+    prints(
+        laptop,
+        "nmcli -g ipv4.dns,ipv4.dns-search connection show shop",
+        &setting(&file, "DNS").join("\n"),
+    );
+
+    // NetworkManager cannot use wireguard-go. `make e2e-server ON_KERNEL=1` runs this on any machine.
+    if laptop.run("ip link add probe type wireguard && ip link del probe").code == 0 {
+        prints(laptop, "curl -sS -m 5 http://grafana.shop.internal:3000", "ok");
+        prints(laptop, "resolvectl default-route shop", ": no");
+    }
+    laptop.run("nmcli connection delete shop && systemctl stop NetworkManager").ok();
+    host.shell("warren guest rm alice").ok();
+}
+
+#[track_caller]
+fn prints(laptop: &Server, command: &str, expected: &str) {
+    eventually(seconds(30), &format!("`{command}` prints {expected:?}"), || {
+        let outcome = laptop.run(command);
+        want(outcome.stdout.contains(expected), outcome)
+    });
+}
