@@ -99,7 +99,7 @@ fn footprint(server: &Server) -> String {
     let commands = "docker network ls --format '{{.Name}} {{.Driver}}'; ls -R /etc/systemd/system; \
         systemctl list-units --all --no-legend 'warren*'; ufw status verbose; \
         if systemctl -q is-active firewalld; then firewall-cmd --list-all-zones; firewall-cmd --permanent --list-all-zones; fi; \
-        iptables-save | grep -i 'warren\\|gwbridge\\|7946\\|4789'; ip -br link | grep -v ^veth | cut -d' ' -f1 | cut -d@ -f1; \
+        iptables-save | grep -i 'warren\\|gwbridge\\|7946\\|4789\\|51900'; ip -br link | grep -v ^veth | cut -d' ' -f1 | cut -d@ -f1; \
         find /etc /opt /run /usr/local /var/lib /var/log -xdev -iname '*warren*' -not -path '/run/systemd/*'; pgrep -x warren";
     server.run(commands).stdout
 }

@@ -3,6 +3,7 @@
 mod absence;
 mod deploys;
 mod from;
+mod guests;
 mod limits;
 mod links;
 mod stacks;

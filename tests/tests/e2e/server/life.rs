@@ -15,9 +15,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use tests::checks::findings::repair_in_shell;
 use tests::machines::breakage::Breakage;
 use tests::machines::rack::{Firewall, Server};
+use tests::programs::device::{DeviceTunnel, public_device};
 use tests::seeds::seeds;
 use tests::wait::timed;
-use tests::{Lab, Outcome, eventually, process, seconds, want};
+use tests::{Lab, Netns, Outcome, eventually, process, seconds, want};
 
 use super::{
     assert_cause_is_shown, footprint, join, previous_release, promptly, running, status_with,
@@ -90,6 +91,9 @@ struct Life {
     server: Server,
     /// Runs `plain`.
     control: Server,
+    laptop: Netns,
+    /// To the server. It stays on, whatever happens there.
+    tunnel: Option<DeviceTunnel>,
     firewall: Option<Firewall>,
     condition: Condition,
 }
@@ -108,6 +112,8 @@ impl Life {
             peer: with_binary(lab, 1, None),
             server: Server::rent(lab, 2, firewall),
             control: Server::rent(lab, 3, firewall),
+            laptop: public_device(lab, 100),
+            tunnel: None,
             firewall,
             condition: Condition::Working,
         };
@@ -128,15 +134,19 @@ impl Life {
         if starts_old {
             life.take(Step::Upgrade);
         } else {
-            life.store_forwards();
+            life.store_outsiders();
         }
         life
     }
 
-    /// The page of `plain` becomes `outside` in the network, and that of `far` gets a port on the server.
-    fn store_forwards(&self) {
+    /// The page of `plain` becomes `outside` in the network, that of `far` gets a port on the server, and a guest joins.
+    fn store_outsiders(&mut self) {
         self.server.run("warren expose -d --network private outside 80=127.0.0.1:8080").ok();
         self.server.run("warren forward -d --network private 8081=far:80").ok();
+
+        let added = self.server.run("warren guest add alice --network private --open-firewall");
+        self.tunnel = None;
+        self.tunnel = Some(DeviceTunnel::up(&self.laptop, &added.ok().stdout));
     }
 
     /// Does the same to the server and to its control, at the same time.
@@ -184,6 +194,7 @@ impl Life {
                 self.peer.reaches("far", "web");
                 self.peer.reaches("far", "outside");
                 wait_for_page(&self.server, 8081, seconds(60));
+                assert_eq!(self.tunnel.as_ref().unwrap().page("far.private.internal"), "Welcome\n");
                 wait_until_healthy(&self.server);
             }
             Condition::Broken(breakage) => assert_cause_is_shown(&self.server, breakage),
@@ -223,7 +234,7 @@ impl Life {
             Step::Repair => self.repair(),
             Step::Upgrade => {
                 self.peer.run("warren hosts add admin@192.0.2.2 --open-firewall").ok();
-                self.store_forwards();
+                self.store_outsiders();
             }
             Step::SlowBoot(delay_s) => {
                 self.server.delay_engine(delay_s);
@@ -242,12 +253,12 @@ impl Life {
             Step::Up(first_run) => {
                 let token = self.peer.run("warren invite").token().to_owned();
                 first_run.run(&self.server, &format!("warren up --open-firewall {token}")).ok();
-                self.store_forwards();
+                self.store_outsiders();
                 self.condition = Condition::Working;
             }
             Step::Add(first_run) => {
                 first_run.run(&self.peer, "warren hosts add admin@192.0.2.2 --open-firewall").ok();
-                self.store_forwards();
+                self.store_outsiders();
                 self.condition = Condition::Working;
             }
         }

@@ -14,12 +14,13 @@ use tests::wait::clock;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
 use super::faults::HARMLESS_DAYS;
+use crate::guests::clear_run;
 
 /// The place of the limited host among the machines.
 pub const HOME: usize = 3;
 /// The rules allow the first port, and not the second.
-const OPEN_PORT: u16 = 8080;
-const CLOSED_PORT: u16 = 9090;
+pub const OPEN_PORT: u16 = 8080;
+pub const CLOSED_PORT: u16 = 9090;
 /// The longest jump of the calendar. Agents get to act between jumps.
 const JUMP_DAYS_MAX: i64 = 40;
 
@@ -124,6 +125,7 @@ impl<'a> Region<'a> {
 
     pub fn cut_power(&mut self, place: usize) {
         self.host(place).kill_all();
+        clear_run(self.host(place));
         self.machines[place].is_away = true;
         if let Some(web) = self.machines[place].web.take() {
             web.container.destroy();

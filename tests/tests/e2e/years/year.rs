@@ -1,16 +1,22 @@
 //! A year of random events, in which every machine is replaced.
 
+use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
-use tests::Lab;
+use tests::programs::device::{DeviceTunnel, device_at};
 use tests::seeds::seeds;
 use tests::wait::timed;
+use tests::{Lab, Netns};
 
 use super::faults::{Event, WrongClock};
-use super::region::{HOME, Region};
+use super::region::{CLOSED_PORT, HOME, OPEN_PORT, Region};
+use crate::guests;
+
+/// The place of the machine that has a guest.
+const GUESTS_HOST: usize = 1;
 
 fn wrong_clock(rng: &mut StdRng, errors: &[i64]) -> WrongClock {
     WrongClock {
@@ -46,15 +52,48 @@ fn events(rng: &mut StdRng) -> Vec<Event> {
     events
 }
 
+/// A guest. It gets a new file only when its host has been replaced.
+struct Visitor {
+    laptop: Netns,
+    /// By the name of the host.
+    files: BTreeMap<String, String>,
+}
+
+impl Visitor {
+    fn visit(&mut self, region: &Region<'_>) {
+        let host = region.host(GUESTS_HOST);
+        let file = self.files.entry(host.name().to_owned()).or_insert_with(|| guests::add(host, "alice"));
+
+        let tunnel = DeviceTunnel::up(&self.laptop, file);
+        let address = tunnel.reaches("web.shop.internal", OPEN_PORT);
+        assert!(tunnel.ask(address, CLOSED_PORT).is_err(), "the rules do not apply to the guest");
+    }
+
+    fn leave(&mut self, region: &Region<'_>) {
+        region.host(GUESTS_HOST).shell("warren guest rm alice").ok();
+        self.files.clear();
+    }
+}
+
 fn live(seed: u64) {
     let lab = Lab::new("year");
     let mut region = Region::new(&lab);
+    let mut visitor = Visitor { laptop: device_at(&lab, &region.site, 200), files: BTreeMap::new() };
+    region.host(0).shell(&format!("warren allow --network shop alice.guest web:{OPEN_PORT}")).ok();
+    visitor.visit(&region);
+
     for event in events(&mut StdRng::seed_from_u64(seed)) {
+        // The network has to outlast all of its members.
+        if matches!(event, Event::StopContainers) {
+            visitor.leave(&region);
+        }
         region.live_through(event);
+        visitor.visit(&region);
     }
 
     let days = (365 - region.calendar.day()).max(2);
     region.live_through(Event::Quiet { days });
+    visitor.visit(&region);
 }
 
 #[test]

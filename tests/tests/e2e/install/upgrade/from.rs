@@ -57,6 +57,11 @@ mod v0_7_0 {
     fn an_old_hosts_stack_stays_apart_and_its_token_is_withdrawn_after_the_upgrade() {
         upgrade::stacks::separate_and_withdraw(Release::V0_7_0);
     }
+
+    #[test]
+    fn a_guest_reaches_an_old_host_and_outlasts_a_rollback() {
+        upgrade::guests::visit_beside(Release::V0_7_0);
+    }
 }
 
 mod v0_6_0 {
