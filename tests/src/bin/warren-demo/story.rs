@@ -1,5 +1,6 @@
 //! The full demo, with real packets: the commands that a user types on three hosts, and a check after each.
 
+mod guest;
 mod tables;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,7 +28,7 @@ const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
 /// The number of steps. Hosts that are kept skip the last two.
 pub fn steps(is_kept: bool) -> usize {
-    if is_kept { 18 } else { 20 }
+    usize::from(guest::has_programs()) + if is_kept { 18 } else { 20 }
 }
 
 /// What runs during the demo.
@@ -58,6 +59,12 @@ pub fn run(reporter: &mut Reporter, is_kept: bool) -> Option<Region> {
     reporter.step("a backend is replaced under load", || tables::deploy(&region))?;
     reporter.step("a rule lets one app in, and no other", || tables::rules(&region))?;
     reporter.step("a server outside of containers gets a name", || tables::expose(&region))?;
+    if guest::has_programs() {
+        reporter.step("a laptop joins with plain WireGuard", || guest::visit(&region))?;
+    } else {
+        reporter
+            .print("SKIPPED a laptop joins with plain WireGuard: install wireguard-tools and wireguard-go\n");
+    }
     reporter.step("another network sees and reaches nothing", || other_network(&region))?;
     reporter.step("a host cannot reach its own members", || host_is_outside(&region))?;
     reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(&region))?;

@@ -20,7 +20,8 @@ fn the_demo_runs_with_and_without_privileges() {
     let docker = Docker::start(&host);
     let demo = process::warren().with_file_name("warren-demo").display().to_string();
     let warren = process::warren().display().to_string();
-    let programs = ["ip", "bridge", "ss", "ping", "nft", "unshare", "nsenter", "curl"].map(program);
+    let programs = ["ip", "bridge", "ss", "ping", "nft", "unshare", "nsenter", "curl", "wg", "wireguard-go"]
+        .map(program);
     let files: Vec<&str> = [&demo, &warren].into_iter().chain(&programs).map(String::as_str).collect();
     let tar = image_of(&host.dir().join("demo"), &files, |root| {
         ["run", "var/lib"].iter().try_for_each(|dir| fs::create_dir_all(root.join(dir)))
