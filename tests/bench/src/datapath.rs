@@ -31,6 +31,8 @@ use tests::{Attached, Container, Host, Lab, Netns, lab};
 
 pub use peers::install;
 
+pub use self::flow::mean_ping_ms;
+pub use self::peers::current_wireguard_go;
 use crate::report::Row;
 
 /// The values of `PART`.

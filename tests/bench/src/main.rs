@@ -21,6 +21,7 @@ mod dns;
 mod expose;
 mod first_calls;
 mod growth;
+mod guests;
 mod install;
 mod instructions;
 mod report;
@@ -44,7 +45,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 21] = [
+const BENCHES: [&str; 22] = [
     "agent",
     "allocation",
     "attach",
@@ -59,6 +60,7 @@ const BENCHES: [&str; 21] = [
     "expose",
     "first-calls",
     "growth",
+    "guests",
     "install",
     "instructions",
     "paths",
@@ -74,8 +76,12 @@ const PLAIN: [(&str, Measure); 3] = [
     ("simulation", simulation::measure),
 ];
 /// Benchmarks that need the machine's cgroups or users.
-const AS_ROOT: [(&str, Measure); 3] =
-    [("catalog", catalog::measure), ("expose", expose::measure), ("install", install::measure)];
+const AS_ROOT: [(&str, Measure); 4] = [
+    ("catalog", catalog::measure),
+    ("expose", expose::measure),
+    ("guests", guests::measure),
+    ("install", install::measure),
+];
 /// Benchmarks for the emulated machine of `make bench-kernel`. They run only if they are named.
 const EMULATED: [(&str, Measure); 2] =
     [("first-calls", first_calls::measure), ("instructions", instructions::measure)];

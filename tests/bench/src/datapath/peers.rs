@@ -46,6 +46,13 @@ pub fn install(target: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// The path of [`GO`], for a benchmark that runs outside of a stage.
+pub fn current_wireguard_go() -> io::Result<String> {
+    let target = tests::machines::release::target();
+    install(&target)?;
+    Ok(program(&target, GO).display().to_string())
+}
+
 fn program(target: &Path, name: &str) -> PathBuf {
     tools(target).join(name).join("usr/bin").join(name)
 }
