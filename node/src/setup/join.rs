@@ -65,7 +65,7 @@ pub fn join(
         return Ok(false);
     }
     let old = Membership::read(config)?;
-    if is_moving && (old.members > 0 || old.other_hosts > 0) {
+    if is_moving && (old.members > 0 || old.other_hosts > 0 || !super::guests::names(config).is_empty()) {
         let message = format!("this host belongs to another region, {}", config.region);
         return Err(Error::conflict(message).hint("leave it with `warren down`, and run this again"));
     }

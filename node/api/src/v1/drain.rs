@@ -177,6 +177,10 @@ fn members_of(api: &ApiState, id: &str) -> Result<Vec<Entry>, Error> {
     let has_id = |e: &Entry| has_id(e) || e.is_placement(id);
     let is_it = |e: &&Entry| e.member.as_str() == id || e.container == id || has_id(e) || is_listed(e);
     let entries: Vec<Entry> = state.journal.live().filter(is_it).cloned().collect();
+    if let Some(entry) = entries.iter().find(|entry| entry.discovery.guest) {
+        return Err(Error::conflict(format!("{id} is a guest, and gets no connections"))
+            .hint(format!("to end its access, run `warren guest rm {}`", entry.process)));
+    }
     if !entries.is_empty() {
         return Ok(entries);
     }

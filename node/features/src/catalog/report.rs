@@ -70,7 +70,7 @@ pub fn rows(catalog: &Catalog, state: &AgentState) -> Vec<CatalogRow> {
 
     let mut rows = Vec::new();
     for (host, _, network, member, record) in state.view.members() {
-        if record.state == MemberState::Released {
+        if record.state == MemberState::Released || record.discovery.guest {
             continue;
         }
 

@@ -170,6 +170,9 @@ pub(super) struct UnservedApps {
 pub(super) fn unserved_apps(view: &View, network: NetworkId) -> UnservedApps {
     let mut apps = BTreeMap::<(AppId, &ProcessType), Vec<Replica<'_>>>::new();
     for replica in of_network(view, network) {
+        if replica.record.discovery.guest {
+            continue;
+        }
         apps.entry((replica.record.app, &replica.record.process_type)).or_default().push(replica);
     }
 

@@ -120,9 +120,11 @@ fn renamed_apps(state: &AgentState, policy: &Policy, now_ms: u64) -> Vec<Finding
         return Vec::new();
     }
     let apps = apps_of(&state.view, id);
-    denied.retain(|traffic, _| apps.contains(&traffic.from) && apps.contains(&traffic.to));
+    denied.retain(|traffic, _| {
+        apps.contains(&traffic.from) && apps.contains(&traffic.to) && !traffic.from.is_guest()
+    });
     let mut findings = BTreeMap::new();
-    for rule in policy.rules() {
+    for rule in policy.rules().iter().filter(|rule| !rule.from.is_guest()) {
         let [from_is_gone, to_is_gone] =
             [&rule.from, &rule.to].map(|end| !apps.iter().any(|app| end.covers(app, id)));
         let end = |rule: &AllowRule| if from_is_gone { rule.from.clone() } else { rule.to.clone() };

@@ -55,7 +55,8 @@ pub fn apps_of(view: &View, network: NetworkId) -> BTreeSet<AppSelector> {
     live.map(|(.., record)| AppSelector::of(record)).collect()
 }
 
-/// The rules for the denied traffic and the map's connections. A rule names a process type only if its app has several.
+/// The rules for the denied traffic and the map's connections. A rule names a process type only if its app has several,
+/// or if it is a guest: later guests must not inherit the rule.
 pub fn suggest(
     policy: &Policy,
     apps: &BTreeSet<AppSelector>,
@@ -69,7 +70,7 @@ pub fn suggest(
     }
     let short = |app: &AppSelector| AppSelector {
         app: app.app.clone(),
-        process: app.process.clone().filter(|_| types[&app.app].len() > 1),
+        process: app.process.clone().filter(|_| app.is_guest() || types[&app.app].len() > 1),
     };
     let missing =
         seen.iter().filter(|(traffic, _)| !policy.allows(traffic)).map(|(traffic, count)| Suggestion {

@@ -12,6 +12,7 @@ mod tests;
 
 pub use book::Rulebook;
 pub use denials::{DenialCount, Denials};
+pub(crate) use rule::GUEST_APP;
 pub use rule::{AllowRule, AppSelector, RulePorts, parse_rules};
 pub use set::{EditStamp, Enforcement, Policy, PolicyEdit, RULES_MAX, RuleMode};
 pub use sync::{FetchOutcome, RULES_WAIT, RuleStanding, RuleSync, is_source};

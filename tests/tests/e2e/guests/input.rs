@@ -44,6 +44,7 @@ fn a_refused_guest_leaves_nothing() {
 
     b.shell("warren guest add Taken.guest --network shop").refused(6, &["warren guest rm taken"]);
     b.shell("warren detach --network shop taken.guest").refused(6, &["warren guest rm taken"]);
+    b.shell("warren drain taken.guest").refused(6, &["warren guest rm taken"]);
     a.shell("warren network rm shop").refused(6, &["`warren guest rm taken` on b"]);
 
     a.stop_agent();

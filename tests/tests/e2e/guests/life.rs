@@ -1,11 +1,13 @@
 //! Restarts, reboots, expiry, and what can break meanwhile.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 
 use tests::checks::findings::{break_and_repair, break_and_undo, wait_for_finding, wait_for_no_finding};
 use tests::faults::calendar::{Calendar, DAY};
 use tests::programs::device::{DeviceTunnel, public_device};
+use tests::wait::pause;
 use tests::{Host, Lab, Netns, eventually, lab, seconds, want};
 
 use super::{Connection, DB, add, clear_run, wait_for_state, wait_until_nothing_is_left};
@@ -23,9 +25,9 @@ fn reboot(host: &Host) {
 }
 
 #[track_caller]
-fn wait_until_stored(host: &Host, text: &str) {
-    eventually(seconds(90), &format!("guests.json has {text}"), || {
-        let stored = fs::read_to_string(host.dir().join("state/guests.json")).unwrap();
+fn wait_until_stored(host: &Host, file: &str, text: &str) {
+    eventually(seconds(90), &format!("{file} has {text}"), || {
+        let stored = fs::read_to_string(host.dir().join(file)).unwrap();
         want(stored.contains(text), stored)
     });
 }
@@ -40,10 +42,15 @@ fn a_guest_outlasts_restarts_and_reboots() {
     let file = add(a, "alice");
     let tunnel = DeviceTunnel::up(&laptop, &file);
     let mut connection = Connection::open(&tunnel);
-    wait_until_stored(a, r#""last_seen_s":1"#);
+    wait_until_stored(a, "state/guests.json", r#""last_seen_s":1"#);
 
     restart(a);
     connection.assert_works();
+
+    // The next agent calls the device where it is now.
+    laptop.run(&format!("wg set {} listen-port 4242", tunnel.ifname));
+    connection.assert_works();
+    wait_until_stored(a, "run/guests/sightings.json", ":4242");
     a.kill_agent();
     a.restart_agent();
     connection.assert_works();
@@ -108,6 +115,14 @@ fn a_guest_expires_and_no_clock_brings_it_back() {
     let tunnel = DeviceTunnel::up(&public_device(&lab, 100), &add(a, "alice --for 1d"));
     add(a, "bob");
 
+    // After a suspension of the host, the device still uses a session that the gate has dropped.
+    let mut connection = Connection::open(&tunnel);
+    calendar.pass(200);
+    eventually(seconds(20), "the gate has replaced the session", || {
+        connection.assert_works();
+        want(a.metric("warren_guest_drops_total", &["reason=\"no-session\""]) > 0.0, ())
+    });
+
     for error_s in [-DAY, 2 * DAY] {
         let mut connection = Connection::open(&tunnel);
         calendar.set_error(a, error_s);
@@ -127,7 +142,7 @@ fn a_guest_expires_and_no_clock_brings_it_back() {
     for host in &hosts {
         calendar.set_error(host, 2 * DAY);
     }
-    wait_until_stored(a, r#""has_expired":true"#);
+    wait_until_stored(a, "state/guests.json", r#""has_expired":true"#);
     connection.assert_is_cut();
 
     for host in &hosts {
@@ -181,7 +196,27 @@ fn what_keeps_a_guest_out_is_reported() {
     break_and_repair(&[b], ("guest-cut-off", "drained"), seconds(30), || {
         b.shell("warren drain --host").ok();
         reboot(b);
+        b.shell("warren network rm shop").refused(6, &["has the guest alice"]);
     });
     b.shell("warren guest add bob --network shop").refused(6, &["drained"]);
     wait_until_nothing_is_left(b);
+}
+
+#[test]
+fn a_server_reaches_an_idle_guest_when_a_restored_session_has_expired() {
+    let lab = Lab::new("guest-idle");
+    let [a] = &region(&lab, ["a"], "");
+    let db = App::start(a, "db", "db", "");
+    let tunnel = DeviceTunnel::up(&public_device(&lab, 100), &add(a, "alice"));
+    let server = db.container.netns().enter(|| TcpListener::bind("0.0.0.0:22")).unwrap();
+    let address = tunnel.resolve(DB);
+    let mut client = tunnel.netns.enter(|| TcpStream::connect((address, 22))).unwrap();
+    let mut session = server.accept().unwrap().0;
+
+    // The session ends after 180 s, and the device would renew it with its keepalive after 200 s.
+    restart(a);
+    pause(seconds(183));
+    session.write_all(b"x").unwrap();
+    client.set_read_timeout(Some(seconds(8))).unwrap();
+    client.read_exact(&mut [0]).unwrap();
 }

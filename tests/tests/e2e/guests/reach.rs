@@ -103,8 +103,9 @@ fn rules_the_map_and_explain_know_each_guest() {
     assert!(b.shell("warren guest ls").stderr.contains("192.0.2.1:51900"));
 
     let alice = DeviceTunnel::up(&public_device(&lab, 100), &added.stdout);
-    let bob = DeviceTunnel::up(&public_device(&lab, 101), &add(a, "bob"));
     assert_refused(alice.ask(alice.resolve(DB), PORT));
+    prints(a, "rules suggest", "alice.guest db:");
+    let bob = DeviceTunnel::up(&public_device(&lab, 101), &add(a, "bob"));
     let explained = b.shell(&explain).stdout;
     assert!(explained.contains("failed at rules"), "{explained}");
 
@@ -114,6 +115,14 @@ fn rules_the_map_and_explain_know_each_guest() {
     b.shell(&explain).ok();
     map::edge(b, "shop", ["guest", "db"], |edge| format!("{:?}", edge.from).contains("alice"));
     assert!(b.shell("warren explain db alice.guest").stdout.contains("nothing can connect to a guest"));
+
+    // Guests are no apps that were renamed or drained.
+    a.shell(&format!("warren allow --network shop former.guest db:{PORT} && warren drain --host")).ok();
+    prints(a, "rules suggest", "bob.guest db:");
+    for host in [a, b] {
+        let shown = host.shell("warren status; warren catalog").stdout;
+        assert!(!shown.contains(".guest"), "{shown}");
+    }
 
     a.shell(&format!("warren allow --network shop guest db:{PORT}")).ok();
     assert_eq!(bob.reaches(DB, PORT), db.attached.address);

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use tests::Lab;
 use tests::checks::guide::{self, steps};
 use tests::machines::laptop::laptop;
 use tests::machines::rack::Firewall;
 use tests::underlay::internet::Internet;
 use tests::underlay::topology::Nat;
+use tests::{Lab, process};
 
 use super::guide::{prints, server};
 use crate::guests::GUIDE;
@@ -27,12 +27,17 @@ fn a_guest_opens_an_internal_site_through_traefik() {
     for name in ["compose.yaml", "certs/tls.yaml"] {
         vps.write(&format!("/root/shop/{name}"), guide::file(GUIDE, name));
     }
-    for line in [IMPORT_STAND_IN, CERTIFY, "warren up && warren network create shop"] {
+    for line in [IMPORT_STAND_IN, CERTIFY, "warren up && warren network create shop --rules enforce"] {
         vps.run(line).ok();
     }
 
     assert!(vps.run("warren guest add early --network shop").ok().stderr.contains("ufw blocks 51900/udp"));
     assert!(vps.run("warren doctor").stdout.contains("the port for guests"));
+    laptop.install(&process::warren());
+    let foreign_token = laptop.run("warren up").token();
+    vps.run(&format!("warren up {foreign_token}")).refused(6, &["belongs to another region"]);
+    laptop.run("warren down --yes --uninstall").ok();
+
     let [add, switch_on, ..] = &steps(GUIDE)[..] else { panic!("the guide starts with these") };
     vps.run(&add.command).ok();
     assert!(!vps.run("warren doctor").stdout.contains("the port for guests"));

@@ -59,7 +59,7 @@ pub struct GuestNetwork {
 
 impl Guest {
     /// The app of all guests' members.
-    pub const APP: &str = "guest";
+    pub const APP: &str = crate::host::policy::GUEST_APP;
 
     /// The device's address in the tunnel.
     pub fn address(&self) -> Ipv4Addr {

@@ -10,6 +10,9 @@ use gossip::record::MemberRecord;
 use netplumb::tables::{IpProtocol, PortRange};
 use serde::{Deserialize, Serialize};
 
+/// The app of all guests' members.
+pub(crate) const GUEST_APP: &str = "guest";
+
 /// Lets some members open connections to some ports of others: `web db:5432`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -55,6 +58,11 @@ impl AppSelector {
             (own, other) => own.is_none() || own == other,
         };
         has_app && (self.process.is_none() || self.process == other.process)
+    }
+
+    /// Whether this selects guests. Their process types are different people, and not parts of one app.
+    pub fn is_guest(&self) -> bool {
+        self.app.as_ref().and_then(IdOrName::name).is_some_and(|name| name.as_str() == GUEST_APP)
     }
 
     /// Without the default process type, as people write it.
