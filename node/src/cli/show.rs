@@ -133,6 +133,8 @@ fn state_word(member: &MemberRow) -> String {
         Some(Readiness::Released) => "released",
         Some(Readiness::HostDown) => "unreachable",
         Some(Readiness::Joining) => "joining",
+        // Only `guest ls` knows whether the device is connected.
+        _ if member.guest => "guest",
         Some(Readiness::HostDrained | Readiness::Drained | Readiness::Stopping) => "draining",
         Some(Readiness::Pending | Readiness::Unhealthy) => "unhealthy",
         Some(Readiness::Starting | Readiness::Serving) => "ready",

@@ -331,6 +331,10 @@ pub(crate) async fn ping(
         );
     }
     let (from, to) = endpoints(&api, &query)?;
+    if let Some(name) = guest_name(&api, &from).or(guest_name(&api, &to)) {
+        let error = Error::invalid(format!("{name} is a guest, and a ping would not reach its device"));
+        return Err(error.hint(format!("run `warren explain {name}.guest APP`")).into());
+    }
     let state = api.state.borrow().clone();
     let on_other_host = || {
         Error::not_found(format!("member {} is on host {}", from.member, from.host))
@@ -349,7 +353,7 @@ fn endpoints(api: &ApiState, query: &PingQuery) -> Result<(PathEnd, PathEnd), Er
     }
     let local_member = |to: &PathEnd| {
         let mut local = state.journal.live().filter(|entry| entry.network == to.network);
-        let entry = local.find(|entry| entry.member != to.member)?;
+        let entry = local.find(|entry| entry.member != to.member && !entry.discovery.guest)?;
         find::find(&state, zone, entry.member.as_str()).into_iter().next()
     };
     let to = find::find_any(&state, zone, &query.to)?.into_iter();

@@ -160,8 +160,13 @@ pub fn unknown_apps(
             (end.to_string(), apps.iter().map(|app| AppSelector { process: None, ..app.clone() }));
         // The map writes a process type after its app.
         let swapped = text.rsplit('.').collect::<Vec<_>>().join(".");
-        let distance =
-            |known: &String| if *known == swapped { 0 } else { strsim::damerau_levenshtein(known, &text) };
+        let distance = |known: &String| {
+            if *known == swapped || known.strip_suffix(".guest") == Some(&text) {
+                0
+            } else {
+                strsim::damerau_levenshtein(known, &text)
+            }
+        };
         let closest = whole.chain(apps.iter().cloned()).map(|app| app.to_string()).min_by_key(distance);
         let closest = closest.filter(|known| 2 * distance(known) <= text.len() + 1);
         let closest = closest.map(|known| format!("; the closest name is {known}")).unwrap_or_default();

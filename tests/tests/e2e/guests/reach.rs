@@ -116,6 +116,11 @@ fn rules_the_map_and_explain_know_each_guest() {
     map::edge(b, "shop", ["guest", "db"], |edge| format!("{:?}", edge.from).contains("alice"));
     assert!(b.shell("warren explain db alice.guest").stdout.contains("nothing can connect to a guest"));
 
+    b.shell("warren ping -c 1 alice.guest").refused(2, &["warren explain alice.guest"]);
+    assert!(
+        a.shell("warren allow --network shop alice db:1").stderr.contains("the closest name is alice.guest")
+    );
+
     // Guests are no apps that were renamed or drained.
     a.shell(&format!("warren allow --network shop former.guest db:{PORT} && warren drain --host")).ok();
     prints(a, "rules suggest", "bob.guest db:");
