@@ -5,6 +5,7 @@ use std::fs;
 use tests::checks::guide;
 use tests::machines::release::{ReleaseSite, empty_server, target};
 use tests::machines::stock::StockServer;
+use tests::programs::device::{DeviceTunnel, public_device};
 use tests::{Lab, Outcome, eventually, seconds, want};
 
 use super::{first_host, reboot};
@@ -49,6 +50,8 @@ fn a_host_with_only_compose_joins_reboots_upgrades_and_leaves() {
     a.reaches("far", "web");
     b.run("docker logs warren 2>&1 | grep 'Joined lab' && ! ls /run/docker/plugins/* && ! docker network ls | grep warren").ok();
 
+    let guest = b.run("docker exec warren warren guest add alice --network private");
+
     // tsidp 149: a restart with a spent token. This one has no network either.
     b.cut_power();
     b.set_plugged(false);
@@ -66,6 +69,8 @@ fn a_host_with_only_compose_joins_reboots_upgrades_and_leaves() {
     wait_for_network(|line| b.run(line));
     b.run("docker exec warren warren version | grep 'warren 9'").ok();
     assert_eq!(a.run("warren hosts -o json").rows().len(), 2);
+    let tunnel = DeviceTunnel::up(&public_device(&lab, 100), &guest.ok().stdout);
+    assert_eq!(tunnel.page("far.private.internal"), "Welcome\n");
 
     let refusal = b.run("docker exec warren warren down --yes");
     let down = b.run(refusal.refused(6, &[]).stderr.split('`').nth(1).unwrap());
