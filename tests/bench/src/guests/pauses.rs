@@ -125,7 +125,7 @@ pub(super) fn cuts(host: &Host, device: &Netns) -> io::Result<[Row; 2]> {
     let mut removal_ms = 0.0_f64;
     let mut expiry_ms = 0.0_f64;
     for _ in 0..3 {
-        let tunnel = DeviceTunnel::up(device, &add(host, "brief --for 3s"));
+        let tunnel = DeviceTunnel::up(device, &add(host, "brief --for 8s"));
         let rows = host.shell("warren guest ls -o json").rows();
         let expires_s = rows.iter().find_map(|row| row["expires_s"].as_f64()).expect("one guest expires");
         let stream = connect(device, tunnel.reaches("db.shop.internal", ECHO), ECHO)?;
