@@ -176,7 +176,9 @@ async fn serve(
     }
     drop((tasks, joins));
     let moved = moved.transpose()?;
+    let guests = agent.guests.clone();
     agent.stop().await;
+    guests.save_sightings().await?;
     if let Some(address) = moved {
         sockets.extend(plugin.map(Plugin::into_socket).transpose()?);
         return Ok(Some((address, sockets)));

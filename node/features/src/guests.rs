@@ -112,6 +112,11 @@ impl<K: Kernel> Guests<K> {
         _ = tokio::join!(self.keep_built(), self.keep_gate_current());
     }
 
+    /// Saves where the devices are now, so that the next agent calls them there.
+    pub async fn save_sightings(&self) -> Result<(), Error> {
+        self.update_gate().await
+    }
+
     /// Adds a guest. A failure leaves nothing behind.
     pub async fn add(self: Arc<Self>, request: GuestRequest) -> Result<AddedGuest, Error> {
         let _turn = self.turn.lock().await;

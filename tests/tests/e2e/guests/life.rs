@@ -44,10 +44,14 @@ fn a_guest_outlasts_restarts_and_reboots() {
     let mut connection = Connection::open(&tunnel);
     wait_until_stored(a, "state/guests.json", r#""last_seen_s":1"#);
 
-    restart(a);
-    connection.assert_works();
+    // The next agent calls the device where it is now, even if it has only just moved.
+    for port in 4000..4003 {
+        laptop.run(&format!("wg set {} listen-port {port}", tunnel.ifname));
+        connection.assert_works();
+        restart(a);
+        connection.assert_works();
+    }
 
-    // The next agent calls the device where it is now.
     laptop.run(&format!("wg set {} listen-port 4242", tunnel.ifname));
     connection.assert_works();
     wait_until_stored(a, "run/guests/sightings.json", ":4242");
