@@ -32,7 +32,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use self::access::open_guests;
-use self::builder::GuestBuilder;
+use self::builder::{GuestBuilder, expired_or_removed};
 use self::entrance::Entrance;
 pub use self::entrance::remove_namespaces;
 pub use self::listing::GuestList;
@@ -156,7 +156,12 @@ impl<K: Kernel> Guests<K> {
         if let Some(error) = self.entrance.status().error {
             return Err(error);
         }
-        self.builder.complete(guest).await
+        self.builder.complete(guest).await?;
+
+        if guest.expires_s.is_some_and(|expires_s| now_s() >= expires_s) {
+            return Err(expired_or_removed(guest));
+        }
+        Ok(())
     }
 
     /// Ends a guest's access, and then removes the rest.

@@ -37,6 +37,11 @@ pub(super) fn missing_networks<'g>(guest: &'g Guest, state: &AgentState) -> Vec<
     guest.networks.iter().filter(|wanted| !joined.contains(&wanted.network.id(&state.here.region))).collect()
 }
 
+pub(super) fn expired_or_removed(guest: &Guest) -> Error {
+    Error::conflict(format!("the guest {} expired or was removed before it was ready", guest.name))
+        .hint("add it again, for a longer time")
+}
+
 impl<K: Kernel> GuestBuilder<K> {
     /// Opens and removes namespaces, and detaches the members that are in none of them. This needs no other host, so
     /// connections continue soon after a restart.
@@ -73,10 +78,7 @@ impl<K: Kernel> GuestBuilder<K> {
     pub(super) async fn complete(&self, guest: &Guest) -> Result<(), Error> {
         let Some(netns) = self.entrance.netns(guest) else {
             let failure = self.failures.lock().get(&guest.id()).cloned();
-            return Err(failure.unwrap_or_else(|| {
-                Error::conflict(format!("the guest {} has just expired, or was removed", guest.name))
-                    .hint("add it again")
-            }));
+            return Err(failure.unwrap_or_else(|| expired_or_removed(guest)));
         };
 
         let options = AttachOptions {

@@ -159,6 +159,21 @@ fn a_guest_expires_and_no_clock_brings_it_back() {
 }
 
 #[test]
+fn a_guest_that_expires_before_it_is_ready_gets_no_file() {
+    let lab = Lab::new("guest-brief");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _db = App::start(a, "db", "db", "");
+
+    // After a start, an attach first waits for the hosts that were known.
+    b.kill_agent();
+    a.stop_agent();
+    a.start_agent();
+    eventually(seconds(20), "the agent answers", || want(a.shell("warren network ls").code == 0, ()));
+    a.shell("warren guest add alice --network shop --for 1s").refused(6, &["before it was ready"]);
+    wait_until_nothing_is_left(a);
+}
+
+#[test]
 fn what_keeps_a_guest_out_is_reported() {
     let lab = Lab::new("guest-findings");
     let [a, b] = &mut region(&lab, ["a", "b"], "");
