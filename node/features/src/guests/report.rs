@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use gossip::id::NetworkId;
 use netplumb::gate::TunnelActivity;
 use netplumb::state::PublicKey;
 use node_agent::AgentState;
@@ -16,11 +17,7 @@ use super::access::GuestAccess;
 use super::builder::missing_networks;
 use super::endpoint::own_addresses;
 use super::entrance::{EntranceStatus, GuestSighting};
-use super::file::KEEPALIVE_S;
-use super::row::{GuestRow, GuestState, remove_command};
-
-/// A connected device may lose one keepalive.
-const SILENCE_MAX_S: u64 = 2 * KEEPALIVE_S + 10;
+use super::row::{GuestRow, GuestState, SILENCE_MAX_S, remove_command};
 
 /// All that is known about this host's guests at one moment.
 pub(super) struct GuestReport<'a> {
@@ -57,6 +54,7 @@ impl GuestReport<'_> {
 
         GuestRow {
             networks: guest.networks.iter().map(|joined| joined.network.clone()).collect(),
+            served_networks: self.served_networks(guest),
             state,
             reason,
             endpoint: Some(guest.endpoint.clone()),
@@ -89,23 +87,32 @@ impl GuestReport<'_> {
                 if let Some(missing) = missing_networks(guest, self.state).first() {
                     return Some(format!("it is not attached to {} yet", missing.network));
                 }
-                self.changed_subnet(guest)
+                guest.networks.iter().find_map(|joined| self.changed_subnet(joined))
             }
         }
     }
 
-    fn changed_subnet(&self, guest: &Guest) -> Option<String> {
-        for GuestNetwork { network, subnet } in &guest.networks {
-            let id = network.id(&self.config.region);
-            let member = self.state.journal.live().find(|entry| entry.network == id);
-            if let Some(member) = member.filter(|member| !subnet.contains(&member.claim.subnet)) {
-                return Some(format!(
-                    "the subnet of {network} has changed from {subnet} to {}",
-                    member.claim.subnet
-                ));
-            }
+    fn served_networks(&self, guest: &Guest) -> Vec<NetworkId> {
+        if self.access(guest) != GuestAccess::Open || self.entrance.error.is_some() {
+            return Vec::new();
         }
-        None
+
+        let missing = missing_networks(guest, self.state);
+        guest
+            .networks
+            .iter()
+            .filter(|joined| !missing.contains(joined) && self.changed_subnet(joined).is_none())
+            .map(|joined| joined.network.id(&self.config.region))
+            .collect()
+    }
+
+    fn changed_subnet(&self, GuestNetwork { network, subnet }: &GuestNetwork) -> Option<String> {
+        let id = network.id(&self.config.region);
+        let current = self.state.journal.live().find(|entry| entry.network == id)?.claim.subnet;
+        if subnet.contains(&current) {
+            return None;
+        }
+        Some(format!("the subnet of {network} has changed from {subnet} to {current}"))
     }
 
     /// What has changed since a guest's file was written.
@@ -124,7 +131,7 @@ impl GuestReport<'_> {
         if guest.has_dns && !self.config.dns.forward {
             return Some("`dns.forward` is off now, so the device resolves no public names".to_owned());
         }
-        self.changed_subnet(guest)
+        guest.networks.iter().find_map(|joined| self.changed_subnet(joined))
     }
 
     pub(super) fn findings(&self) -> Vec<Finding> {

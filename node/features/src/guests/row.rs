@@ -8,6 +8,11 @@ use node_state::text::{duration, schema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::file::KEEPALIVE_S;
+
+/// A connected device may lose one keepalive.
+pub(super) const SILENCE_MAX_S: u64 = 2 * KEEPALIVE_S + 10;
+
 /// A laptop or a phone that may connect to a host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct GuestRow {
@@ -20,6 +25,10 @@ pub struct GuestRow {
     /// Its networks.
     #[schemars(with = "Vec<schema::Network>")]
     pub networks: Vec<IdOrName<NetworkId>>,
+    /// The ids of those networks in which its host serves it now.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::NetworkId>")]
+    pub served_networks: Vec<NetworkId>,
     /// The state of its tunnel. If that is unknown, its addresses and times are null.
     pub state: GuestState,
     /// Why it is cut off, or why its state is unknown.
@@ -73,6 +82,7 @@ impl GuestRow {
             name: name.clone(),
             host: host.clone(),
             networks: Vec::new(),
+            served_networks: Vec::new(),
             state: GuestState::Unknown,
             reason: None,
             endpoint: None,
@@ -81,6 +91,20 @@ impl GuestRow {
             expires_s: None,
             remove_command: remove_command(name),
         }
+    }
+
+    /// The same guest, without the trouble that it has only in other networks.
+    pub(crate) fn within(&self, network: NetworkId, now_s: u64) -> GuestRow {
+        if self.state != GuestState::CutOff || !self.served_networks.contains(&network) {
+            return self.clone();
+        }
+
+        let state = match self.last_seen_s {
+            Some(seen_s) if now_s.saturating_sub(seen_s) <= SILENCE_MAX_S => GuestState::Connected,
+            Some(_) => GuestState::Offline,
+            None => GuestState::NeverConnected,
+        };
+        GuestRow { state, reason: None, ..self.clone() }
     }
 
     /// Its state as a sentence.

@@ -222,6 +222,39 @@ fn what_keeps_a_guest_out_is_reported() {
 }
 
 #[test]
+fn a_guest_that_is_cut_off_from_one_network_keeps_the_other() {
+    let lab = Lab::new("guest-subnet");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _db = App::start(b, "db", "db", "");
+    a.shell("warren network create blog --subnet 10.77.0.0/24").ok();
+    let wiki = a.container("wiki");
+    wiki.join("blog", "wiki", "web");
+    let file = add(a, "alice --network blog");
+
+    // As if the file were from a time when the network had another subnet.
+    a.stop_agent();
+    let book = a.dir().join("state/guests.json");
+    fs::write(&book, fs::read_to_string(&book).unwrap().replace("10.77.0.0", "10.78.0.0")).unwrap();
+    a.restart_agent();
+    wait_for_finding(a, ("guest-outdated", "the subnet of blog"), seconds(20));
+    wait_for_state(b, "alice", "cut-off");
+
+    let explain = format!("warren explain alice.guest db:{PORT}");
+    let steps = b.shell(&explain).stdout;
+    assert!(steps.contains("alice has never connected"), "{steps}");
+
+    let tunnel = DeviceTunnel::up(&public_device(&lab, 100), &file);
+    tunnel.reaches(DB, PORT);
+    b.shell(&explain).ok();
+    let steps = b.shell("warren explain alice.guest wiki").stdout;
+    assert!(steps.contains("alice is cut off"), "{steps}");
+
+    a.shell("warren guest rm alice").ok();
+    add(a, "alice --network blog");
+    wait_for_no_finding(a, "guest-outdated", seconds(20));
+}
+
+#[test]
 fn a_server_reaches_an_idle_guest_when_a_restored_session_has_expired() {
     let lab = Lab::new("guest-idle");
     let [a] = &region(&lab, ["a"], "");

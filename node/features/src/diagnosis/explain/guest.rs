@@ -7,6 +7,7 @@ use crate::guests::{GuestRow, GuestState};
 /// Whether the device behind `from` is connected.
 pub fn tunnel_step(from: &PathEnd, guest: Option<&GuestRow>, now_s: u64) -> Step {
     let Some(guest) = guest else { return not_reported(StepKind::Tunnel, &from.host) };
+    let guest = guest.within(from.network, now_s);
     let host = Some(&from.host);
     let detail = guest.summary(now_s);
     match guest.state {
