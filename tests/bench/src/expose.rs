@@ -12,8 +12,8 @@ use tests::wait::{pause, timed};
 use tests::{Host, Lab, Netns, lab, seconds};
 
 use crate::report::{Row, Samples};
+use crate::turns::{ClientPath, PathMeasure, medians, upload_mbits};
 
-const ROUNDS: usize = 5;
 const IDLE_CONNECTIONS: usize = 5000;
 const IPERF: u16 = 5201;
 const POSTGRES: u16 = 5432;
@@ -22,9 +22,6 @@ const GREETING: u16 = 7000;
 /// A server that sends one byte, and keeps the connection.
 const HOLDING: u16 = 7001;
 const AS_POSTGRES: &str = "--reuid postgres --regid postgres --clear-groups --pdeathsig INT";
-
-/// Measures one way to the servers.
-type PathMeasure = fn(&Netns, IpAddr) -> io::Result<f64>;
 
 struct ProxyPaths<'a> {
     client: &'a Netns,
@@ -63,7 +60,7 @@ pub fn measure() -> io::Result<Vec<Row>> {
     pause(seconds(3));
 
     let paths = ProxyPaths { client: client.netns(), expose: client.addresses("db")[0], haproxy };
-    let [stream, peer_stream] = paths.medians(stream_mbits)?;
+    let [stream, peer_stream] = paths.medians(upload_mbits)?;
     let [queries, peer_queries] = paths.medians(queries_per_s)?;
     let [connection, peer_connection] = paths.medians(connection_ms)?;
     let idle_mb = memory_with_idle_connections(paths.client, paths.expose, b.forward_pids()[0])?;
@@ -119,23 +116,11 @@ fn start_servers(host: &Host) -> io::Result<[Background; 2]> {
 impl ProxyPaths<'_> {
     /// The medians for `expose` and for HAProxy, which take turns.
     fn medians(&self, measure: PathMeasure) -> io::Result<[f64; 2]> {
-        let mut results = [Vec::new(), Vec::new()];
-        for _ in 0..ROUNDS {
-            for (values, address) in results.iter_mut().zip([self.expose, self.haproxy]) {
-                pause(seconds(1) / 2);
-                values.push(measure(self.client, address)?);
-                values.sort_by(f64::total_cmp);
-            }
-        }
-        Ok(results.map(|values| values[ROUNDS / 2]))
+        medians(
+            &[self.expose, self.haproxy].map(|server| ClientPath { client: self.client, server }),
+            measure,
+        )
     }
-}
-
-fn stream_mbits(client: &Netns, address: IpAddr) -> io::Result<f64> {
-    let report: serde_json::Value =
-        serde_json::from_str(&client.run(&format!("iperf3 -J -t 3 -c {address}")))?;
-    let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
-    bits.map(|bits| bits / 1e6).ok_or_else(|| io::Error::other(report.to_string()))
 }
 
 fn queries_per_s(client: &Netns, address: IpAddr) -> io::Result<f64> {

@@ -16,14 +16,11 @@ use tests::{Container, Host, Lab, Netns, lab, seconds};
 
 use crate::datapath::{current_wireguard_go, mean_ping_ms};
 use crate::report::Row;
+use crate::turns::{ClientPath, download_mbits, medians, upload_mbits};
 
 const CONTROL: &str = "a WireGuard container";
-const ROUNDS: usize = 5;
 const IDLE_GUESTS: u8 = 100;
 const ECHO: u16 = 3000;
-
-/// Measures one device's way to the server.
-type DeviceMeasure = fn(&Netns, IpAddr) -> io::Result<f64>;
 
 struct TwoDevices {
     guest: DeviceTunnel,
@@ -131,11 +128,12 @@ fn translate(netns: &Netns, hook: &str, rule: &str) {
 
 impl TwoDevices {
     fn speed(&self, condition: &str) -> io::Result<Vec<Row>> {
-        let [upload, control_upload] = self.medians(|device, server| stream_mbits(device, server, ""))?;
-        let [download, control_download] =
-            self.medians(|device, server| stream_mbits(device, server, "-R"))?;
+        let paths = [&self.guest, &self.control]
+            .map(|tunnel| ClientPath { client: &tunnel.netns, server: self.server });
+        let [upload, control_upload] = medians(&paths, upload_mbits)?;
+        let [download, control_download] = medians(&paths, download_mbits)?;
         let [ping, control_ping] =
-            self.medians(|device, server| Ok(1000.0 * mean_ping_ms(device, server, "-c 100 -i 0.01")?))?;
+            medians(&paths, |device, server| Ok(1000.0 * mean_ping_ms(device, server, "-c 100 -i 0.01")?))?;
 
         Ok(vec![
             Row::figure(format!("one upload{condition}"), "Mbit/s", upload)
@@ -149,24 +147,4 @@ impl TwoDevices {
                 .at_most(control_ping + 300.0),
         ])
     }
-
-    /// The medians for the guest and for the control, which take turns.
-    fn medians(&self, measure: DeviceMeasure) -> io::Result<[f64; 2]> {
-        let mut results = [Vec::new(), Vec::new()];
-        for _ in 0..ROUNDS {
-            for (values, tunnel) in results.iter_mut().zip([&self.guest, &self.control]) {
-                pause(seconds(1) / 4);
-                values.push(measure(&tunnel.netns, self.server)?);
-                values.sort_by(f64::total_cmp);
-            }
-        }
-        Ok(results.map(|values| values[ROUNDS / 2]))
-    }
-}
-
-fn stream_mbits(device: &Netns, server: IpAddr, options: &str) -> io::Result<f64> {
-    let report: serde_json::Value =
-        serde_json::from_str(&device.run(&format!("iperf3 -J -t 2 -c {server} {options}")))?;
-    let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
-    bits.map(|bits| bits / 1e6).ok_or_else(|| io::Error::other(report.to_string()))
 }

@@ -28,6 +28,7 @@ mod report;
 mod runtimes;
 mod simulation;
 mod tables;
+mod turns;
 
 use std::env;
 use std::fs;
