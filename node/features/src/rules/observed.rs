@@ -158,19 +158,23 @@ pub fn unknown_apps(
     let warning = |end: &AppSelector| {
         let (text, whole) =
             (end.to_string(), apps.iter().map(|app| AppSelector { process: None, ..app.clone() }));
-        // The map writes a process type after its app.
-        let swapped = text.rsplit('.').collect::<Vec<_>>().join(".");
-        let distance = |known: &String| {
-            if *known == swapped || known.strip_suffix(".guest") == Some(&text) {
-                0
-            } else {
-                strsim::damerau_levenshtein(known, &text)
-            }
-        };
-        let closest = whole.chain(apps.iter().cloned()).map(|app| app.to_string()).min_by_key(distance);
-        let closest = closest.filter(|known| 2 * distance(known) <= text.len() + 1);
+        let closest = whole
+            .chain(apps.iter().cloned())
+            .map(|app| app.to_string())
+            .min_by_key(|known| distance(known, &text));
+        let closest = closest.filter(|known| 2 * distance(known, &text) <= text.len() + 1);
         let closest = closest.map(|known| format!("; the closest name is {known}")).unwrap_or_default();
         format!("no container runs {end} now{closest}")
     };
     unknown.take(20).map(warning).collect()
+}
+
+/// How far a name that the user typed is from a known one.
+fn distance(known: &str, typed: &str) -> usize {
+    // The map writes a process type after its app.
+    let swapped = typed.rsplit('.').collect::<Vec<_>>().join(".");
+    if known == swapped || known.strip_suffix(".guest") == Some(typed) {
+        return 0;
+    }
+    strsim::damerau_levenshtein(known, typed)
 }
