@@ -49,34 +49,56 @@ struct Workload {
 
 pub fn run(reporter: &mut Reporter, is_kept: bool) -> Option<Region> {
     let mut region = reporter.step("three hosts on one switch", || set_up(is_kept))?;
-    reporter.step("`warren up` on each makes them a region", || up(&mut region))?;
-    reporter.step("containers join the network `private`", || start_containers(&mut region))?;
-    reporter.step("they reach each other by name", || curl(&region))?;
-    reporter.step("the map shows who talks to whom", || map(&region))?;
-    reporter.step("every form of name resolves on every host", || names(&region))?;
-    reporter.step("TCP and UDP cross hosts, full-size packets too", || exchange_traffic(&region))?;
-    reporter.step("the wire shows VXLAN with WireGuard inside", || wire(&region))?;
-    reporter.step("a backend is replaced under load", || tables::deploy(&region))?;
-    reporter.step("a rule lets one app in, and no other", || tables::rules(&region))?;
-    reporter.step("a server outside of containers gets a name", || tables::expose(&region))?;
+    if run_steps(reporter, &mut region, is_kept).is_none() {
+        print_evidence(reporter, &region);
+        return None;
+    }
+    Some(region)
+}
+
+fn run_steps(reporter: &mut Reporter, region: &mut Region, is_kept: bool) -> Option<()> {
+    reporter.step("`warren up` on each makes them a region", || up(region))?;
+    reporter.step("containers join the network `private`", || start_containers(region))?;
+    reporter.step("they reach each other by name", || curl(region))?;
+    reporter.step("the map shows who talks to whom", || map(region))?;
+    reporter.step("every form of name resolves on every host", || names(region))?;
+    reporter.step("TCP and UDP cross hosts, full-size packets too", || exchange_traffic(region))?;
+    reporter.step("the wire shows VXLAN with WireGuard inside", || wire(region))?;
+    reporter.step("a backend is replaced under load", || tables::deploy(region))?;
+    reporter.step("a rule lets one app in, and no other", || tables::rules(region))?;
+    reporter.step("a server outside of containers gets a name", || tables::expose(region))?;
     if guest::has_programs() {
-        reporter.step("a laptop joins with plain WireGuard", || guest::visit(&region))?;
+        reporter.step("a laptop joins with plain WireGuard", || guest::visit(region))?;
     } else {
         reporter
             .print("SKIPPED a laptop joins with plain WireGuard: install wireguard-tools and wireguard-go\n");
     }
-    reporter.step("another network sees and reaches nothing", || other_network(&region))?;
-    reporter.step("a host cannot reach its own members", || host_is_outside(&region))?;
-    reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(&region))?;
-    reporter.step("a host behind NAT joins with the same command", || behind_nat(&region))?;
-    reporter.step("an agent is killed: names and addresses remain", || agent_killed(&mut region))?;
-    reporter.step("a host is cut off: only its members leave DNS", || host_cut_off(&region))?;
-    reporter.step("the host is back: names return, packets flow", || host_returns(&region))?;
+    reporter.step("another network sees and reaches nothing", || other_network(region))?;
+    reporter.step("a host cannot reach its own members", || host_is_outside(region))?;
+    reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(region))?;
+    reporter.step("a host behind NAT joins with the same command", || behind_nat(region))?;
+    reporter.step("an agent is killed: names and addresses remain", || agent_killed(region))?;
+    reporter.step("a host is cut off: only its members leave DNS", || host_cut_off(region))?;
+    reporter.step("the host is back: names return, packets flow", || host_returns(region))?;
     if !is_kept {
-        reporter.step("a container dies: it leaves DNS", || container_dies(&mut region))?;
-        reporter.step("`warren down` leaves nothing behind", || down(&region))?;
+        reporter.step("a container dies: it leaves DNS", || container_dies(region))?;
+        reporter.step("`warren down` leaves nothing behind", || down(region))?;
     }
-    Some(region)
+    Some(())
+}
+
+/// The hosts vanish with the demo, so this is all that a bug report can have.
+fn print_evidence(reporter: &Reporter, region: &Region) {
+    for host in &region.hosts {
+        for line in ["warren status", "warren ps --all", "warren events"] {
+            let outcome = host.run(line);
+            reporter.print(&typed(host, line, &(outcome.stdout + &outcome.stderr)));
+        }
+    }
+
+    for (host, agent) in region.hosts.iter().zip(&region.agents) {
+        reporter.print(&format!("\nThe agent's log on {}:\n{}", host.name, agent.errors()));
+    }
 }
 
 /// A command and its output, as the lines that follow a step's summary.
