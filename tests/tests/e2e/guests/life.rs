@@ -171,6 +171,8 @@ fn a_guest_that_expires_before_it_is_ready_gets_no_file() {
     eventually(seconds(20), "the agent answers", || want(a.shell("warren network ls").code == 0, ()));
     a.shell("warren guest add alice --network shop --for 1s").refused(6, &["before it was ready"]);
     wait_until_nothing_is_left(a);
+
+    DeviceTunnel::up(&public_device(&lab, 100), &add(a, "alice --for 1h")).reaches(DB, PORT);
 }
 
 #[test]
