@@ -492,7 +492,8 @@ async fn s12_many_routes_in_a_container_do_not_slow_down_observation() {
     let journal = owned_objects(&desired);
     assert!(Reconciler::new(kernel.clone()).reconcile(&desired, &journal, Prune::All).await.is_clean());
     let routes = "seq 0 99999 | awk '{ printf \"route add 11.%d.%d.%d/32 dev lo\\n\", $1 / 65536, $1 / 256 % 256, $1 % 256 }'";
-    run_at(&netns.path, &format!("{routes} | ip -batch -"));
+    // `ip` keeps 4 kB for each line, which is too much for one process in User-mode Linux.
+    run_at(&netns.path, &format!("{routes} | split --lines=10000 --filter='ip -batch -'"));
     let started = tokio::time::Instant::now();
     assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);
     let took = started.elapsed();
