@@ -164,10 +164,7 @@ impl Nsd {
             .stdout(Stdio::null())
             .stderr(log);
         let child = command.spawn().expect("cannot run `nsd` (apt-get install nsd)");
-        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.connect(SocketAddr::from(([127, 0, 0, 1], port))).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-        let nsd = Nsd { child, socket };
+        let mut nsd = Nsd { child, socket: client_socket(port) };
         let ask = Ask { name: SUFFIX.into(), rtype: 6, class: IN, flags: [0, 0], edns: None }.bytes();
         let answers = || {
             let answered = nsd.ask(&ask).is_some_and(|reply| reply[3] & 0xf == 0);
@@ -179,6 +176,9 @@ impl Nsd {
         };
         let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
         assert!((0..200).any(|_| answers()), "NSD did not answer: {}", log());
+
+        // A slow NSD still answers the probes that have timed out. Those replies must not pass for later ones.
+        nsd.socket = client_socket(port);
         nsd
     }
 
@@ -198,6 +198,13 @@ impl Drop for Nsd {
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         let _ = self.child.wait();
     }
+}
+
+fn client_socket(server_port: u16) -> UdpSocket {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.connect(SocketAddr::from(([127, 0, 0, 1], server_port))).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    socket
 }
 
 /// An ordinary query.
