@@ -2,12 +2,14 @@
 
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use node_agent::store::{create_directories, create_directory, gone, sync_name, write_whole};
 use rustix::fs::{StatVfsMountFlags, statvfs};
+
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// A list of paths, one per line.
 pub struct InstalledFiles {
@@ -41,7 +43,7 @@ impl InstalledFiles {
 
     /// Writes a file that is missing or belongs to `warren up`. Returns whether it has changed.
     pub fn write(&self, path: &Path, bytes: &[u8], mode: u32) -> io::Result<bool> {
-        if self.is_own(path) && fs::read(path).is_ok_and(|there| there == bytes) {
+        if self.is_own(path) && has_content(path, bytes) {
             return Ok(false);
         }
         self.claim(path)?;
@@ -95,6 +97,21 @@ impl InstalledFiles {
     }
 }
 
+/// Whether a file is readable and has exactly these bytes. It is read in chunks, because it may be the whole binary.
+pub fn has_content(path: &Path, bytes: &[u8]) -> bool {
+    let Ok(mut file) = File::open(path) else { return false };
+    let mut buffer = vec![0; CHUNK_BYTES];
+
+    for expected in bytes.chunks(CHUNK_BYTES) {
+        let found = &mut buffer[..expected.len()];
+        if file.read_exact(found).is_err() || found != expected {
+            return false;
+        }
+    }
+
+    matches!(file.read(&mut buffer), Ok(0))
+}
+
 /// How the file system is mounted that has this path, or would get it.
 pub fn mount_flags(path: &Path) -> StatVfsMountFlags {
     let file_system = path.ancestors().find_map(|path| statvfs(path).ok());
@@ -109,6 +126,24 @@ pub fn is_read_only(path: impl AsRef<Path>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn content_is_compared_to_its_last_byte() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        assert!(!has_content(&path, b""), "the file is missing");
+
+        for length in [1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES] {
+            let mut bytes = vec![7; length];
+            fs::write(&path, &bytes).unwrap();
+            assert!(has_content(&path, &bytes), "{length} bytes");
+            assert!(!has_content(&path, &bytes[1..]), "{length} bytes are too many");
+            assert!(!has_content(&path, &vec![7; length + 1]), "{length} bytes are too few");
+
+            bytes[length - 1] = 8;
+            assert!(!has_content(&path, &bytes), "the last of {length} bytes differs");
+        }
+    }
 
     #[test]
     fn only_own_files_are_removed() {

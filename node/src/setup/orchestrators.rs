@@ -15,7 +15,7 @@ use node_state::text::count;
 use node_state::text::placement_names::IN_NAMESPACE;
 
 use super::config_document::ConfigDocument;
-use super::files::InstalledFiles;
+use super::files::{InstalledFiles, has_content};
 use super::program;
 
 /// The kubelet's credentials with kubeadm, k3s and RKE2.
@@ -128,7 +128,7 @@ pub fn install(config: &Config, files: &InstalledFiles) -> Result<bool, Error> {
             .map_err(|error| Error::failed(format!("cannot create {}: {error}", link.display())))?;
         // An older plugin would refuse the agent's entries, and with them every pod.
         if link.canonicalize().ok() != program.canonicalize().ok()
-            && std::fs::read(link).ok() != std::fs::read(&program).ok()
+            && !std::fs::read(&program).is_ok_and(|bytes| has_content(link, &bytes))
         {
             return Err(Error::conflict(format!("{} is another version of warren", link.display()))
                 .hint("remove it, and run this again"));

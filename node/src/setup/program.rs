@@ -7,7 +7,7 @@ use node_agent::store::{gone, sync_name};
 use node_state::error::Error;
 use rustix::fs::StatVfsMountFlags;
 
-use super::files::{InstalledFiles, mount_flags};
+use super::files::{InstalledFiles, has_content, mount_flags};
 
 /// Directories from which a service may run programs. A binary in any other directory might belong to a user or
 /// disappear on reboot, or SELinux might prevent systemd from running it.
@@ -111,7 +111,7 @@ fn choose(files: &InstalledFiles) -> Result<(PathBuf, Option<Vec<u8>>), Error> {
     if !files.is_foreign(&copy) {
         return Ok((copy, Some(bytes)));
     }
-    if fs::read(&copy).is_ok_and(|there| there == bytes) {
+    if has_content(&copy, &bytes) {
         return Ok((copy, None));
     }
 

@@ -53,6 +53,25 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
 }
 
 #[test]
+fn up_recognizes_the_installed_binary_without_memory_for_two_copies() {
+    let lab = Lab::new("up-memory");
+    let host = machine(&lab, Init::Systemd, "host-a", 1);
+    let binary_bytes = process::warren().metadata().unwrap().len();
+    let limited_up = format!("ulimit -d {} && {WARREN} up --region lab", 2 * binary_bytes / 1024);
+
+    // A copy that `warren up` has made.
+    host.run(&limited_up).ok();
+    let agent = host.main_pid("warren");
+    host.run(&limited_up).ok();
+    assert_eq!(host.main_pid("warren"), agent, "the agent was restarted");
+
+    // An operator's copy.
+    host.warren("down").ok();
+    host.run(&format!("cp {WARREN} /usr/local/bin/warren")).ok();
+    host.run(&limited_up).ok();
+}
+
+#[test]
 fn hosts_move_to_another_region_leave_it_and_return() {
     let lab = Lab::new("up-join");
     let [a, b, c] = [("host-a", 1), ("host-b", 2), ("host-c", 3)]
