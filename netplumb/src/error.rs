@@ -9,8 +9,10 @@ use crate::engine::EngineError;
 /// Why a kernel operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// CAP_NET_ADMIN or CAP_SYS_ADMIN is missing.
-    #[error("not permitted to {what}: run the agent as root, or with CAP_NET_ADMIN and CAP_SYS_ADMIN")]
+    /// A capability is missing.
+    #[error(
+        "not permitted to {what}: run the agent as root, or with CAP_NET_ADMIN, CAP_SYS_ADMIN and CAP_SYS_PTRACE"
+    )]
     NotPermitted {
         /// The operation.
         what: String,

@@ -145,6 +145,18 @@ impl Host {
         *agent = Some(self.spawn_agent(self.netns.command(&self.binary().display().to_string())));
     }
 
+    /// Like [`Host::start_agent`], without a capability such as `sys_ptrace`.
+    pub fn start_agent_without(&self, capability: &str) {
+        process::need(&["setpriv"]);
+        let mut command = self.netns.command("setpriv");
+        command.args([format!("--bounding-set=-{capability}"), format!("--inh-caps=-{capability}")]);
+        command.arg(self.binary());
+
+        let mut agent = lock(&self.agent);
+        assert!(agent.is_none(), "the agent on {} is already running", self.name);
+        *agent = Some(self.spawn_agent(command));
+    }
+
     /// Starts the agent and waits until it is ready. Resets the start count first, because repeated starts delay the
     /// join.
     pub fn restart_agent(&self) {

@@ -8,7 +8,7 @@ use gossip::record::MemberState;
 use ipnet::IpNet;
 use netplumb::tables::STABLE_RANGE;
 use node_api::client::Client;
-use node_api::{MemberRow, NetworkDetail, NetworkRow};
+use node_api::{MemberRow, NetworkDetail, NetworkRow, Status};
 use node_features::catalog::exposed::check_labels;
 use node_features::forwards::guards::{check_outside_address, check_outside_socket};
 use node_state::error::Error;
@@ -16,6 +16,8 @@ use node_state::host::model::{Forward, ForwardCommand, ForwardedPort, PortAddres
 use node_state::host::policy::RuleMode;
 use node_state::host::projection::ula;
 use node_state::text::some_names;
+use rustix::process::Pid;
+use rustix::thread::{CapabilitySet, capabilities};
 
 pub(super) const PORTS_MAX: usize = 64;
 
@@ -55,6 +57,26 @@ pub(super) fn check_form(forward: &Forward) -> Result<(), Error> {
 
 fn is_unix(address: &PortAddress) -> bool {
     matches!(address, PortAddress::Unix(_))
+}
+
+/// The agent reaches a forward's namespace through /proc. Once the process has given up root, that needs CAP_SYS_PTRACE:
+/// without it, the agent would take the process for one that has exited.
+pub(super) fn check_agent_capability(client: &Client, is_stored: bool) -> Result<(), Error> {
+    let agent_capabilities = if is_stored {
+        // This process has inherited them.
+        capabilities(None)
+    } else {
+        let status: Status = client.get("/v1/status")?;
+        capabilities(Pid::from_raw(status.pid.cast_signed()))
+    };
+
+    if agent_capabilities.is_ok_and(|sets| !sets.effective.contains(CapabilitySet::SYS_PTRACE)) {
+        let message =
+            "the agent lacks CAP_SYS_PTRACE, so it cannot keep a proxy attached that has given up root";
+        let hint = "restart the agent with that capability; in a container, add `--cap-add SYS_PTRACE`";
+        return Err(Error::permission_denied(message).hint(hint));
+    }
+    Ok(())
 }
 
 /// Checks a new forward against the region. Returns notes for its user.

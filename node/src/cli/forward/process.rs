@@ -92,6 +92,10 @@ impl ForwardProcess {
             ForwardStatus { forward, is_stored, member: None, down_targets: BTreeMap::new(), refused: None };
         // In the foreground, nobody else would remove the Unix sockets of `forward`.
         let gives_up_root = is_stored || status.forward.command == ForwardCommand::Expose;
+        if gives_up_root {
+            checks::check_agent_capability(client, is_stored)?;
+        }
+
         let file = match StatusFile::create(&client.run_dir(), &id, &status) {
             Ok(file) => Some(file),
             Err(error) if gives_up_root => {

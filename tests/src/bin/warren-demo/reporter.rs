@@ -110,7 +110,7 @@ impl Reporter {
             self.print(&format!(
                 "In {} of them, kernel networking was simulated: no packet left a container. For real traffic, run \
                  this on a\nLinux host as root, or start the container with\n  docker run --cap-add NET_ADMIN --cap-add \
-                 SYS_ADMIN --device /dev/net/tun …",
+                 SYS_ADMIN --cap-add SYS_PTRACE --device /dev/net/tun …",
                 self.simulated
             ));
         }

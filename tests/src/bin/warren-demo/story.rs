@@ -28,7 +28,7 @@ const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
 /// The number of steps. Hosts that are kept skip the last two.
 pub fn steps(is_kept: bool) -> usize {
-    usize::from(guest::has_programs()) + if is_kept { 18 } else { 20 }
+    usize::from(tables::may_expose()) + usize::from(guest::has_programs()) + if is_kept { 17 } else { 19 }
 }
 
 /// What runs during the demo.
@@ -66,7 +66,11 @@ fn run_steps(reporter: &mut Reporter, region: &mut Region, is_kept: bool) -> Opt
     reporter.step("the wire shows VXLAN with WireGuard inside", || wire(region))?;
     reporter.step("a backend is replaced under load", || tables::deploy(region))?;
     reporter.step("a rule lets one app in, and no other", || tables::rules(region))?;
-    reporter.step("a server outside of containers gets a name", || tables::expose(region))?;
+    if tables::may_expose() {
+        reporter.step("a server outside of containers gets a name", || tables::expose(region))?;
+    } else {
+        reporter.print("SKIPPED a server outside of containers gets a name: add `--cap-add SYS_PTRACE`\n");
+    }
     if guest::has_programs() {
         reporter.step("a laptop joins with plain WireGuard", || guest::visit(region))?;
     } else {

@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
+use tests::clients::traffic::Echo;
 use tests::{Host, Lab, eventually, patience, seconds, want};
 
 use crate::tables::shop::{App, prints, region};
@@ -176,4 +177,31 @@ fn ports_are_named_in_their_ordinary_forms() {
 
     let unclear = a.shell("warren expose -d --network shop nas 192.0.2.1:445 22").ok().stderr.clone();
     assert!(unclear.contains("Write 127.0.0.1:22") && unclear.contains("write 192.0.2.1:22"), "{unclear}");
+}
+
+#[test]
+fn an_agent_that_would_lose_sight_of_a_forward_refuses_it_and_names_the_capability() {
+    const CAUSE: &str = "the agent lacks CAP_SYS_PTRACE";
+    let lab = Lab::new("no-ptrace");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _server = Echo::serve(b.netns(), "db", 5432);
+    b.shell(EXPOSE).ok();
+
+    b.stop_agent();
+    b.start_agent_without("sys_ptrace");
+    b.wait_ready();
+    wait_for_finding(b, ("forward-stopped", CAUSE), seconds(30));
+    for line in [
+        "warren forward -d --network shop 7001=db:5432",
+        "warren expose -d --network shop other 127.0.0.1:5432",
+        "warren expose --network shop other 127.0.0.1:5432",
+    ] {
+        b.shell(line).refused(5, &[CAUSE, "--cap-add SYS_PTRACE"]);
+    }
+
+    b.stop_agent();
+    b.restart_agent();
+    super::reaches(&super::client(a), "db", 5432, "db");
+    wait_for_no_finding(b, "forward-stopped", seconds(30));
+    assert_eq!(b.forward_pids().len(), 1, "a refused forward was stored");
 }

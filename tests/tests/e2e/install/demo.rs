@@ -38,8 +38,12 @@ fn the_demo_runs_with_and_without_privileges() {
     assert!(!plain.stdout.contains("cross hosts"), "the demo does not claim real traffic: {}", plain.stdout);
 
     let rights = ["--cap-add", "NET_ADMIN", "--cap-add", "SYS_ADMIN", "--device", "/dev/net/tun"];
-    let whole = run(&rights);
+    let without_ptrace = run(&rights);
+    assert!(without_ptrace.ok().stdout.contains("add `--cap-add SYS_PTRACE`"), "{}", without_ptrace.stdout);
+
+    let whole = run(&[&rights[..], &["--cap-add", "SYS_PTRACE"]].concat());
     whole.ok();
+    assert!(!whole.stdout.contains("SKIPPED"), "no step is skipped: {}", whole.stdout);
     assert!(!whole.stdout.contains("simulated"), "nothing is simulated: {}", whole.stdout);
     assert!(whole.stdout.contains("WireGuard inside"), "{}", whole.stdout);
 }

@@ -1,6 +1,7 @@
 //! The demo's steps for stable addresses, rules and `expose`. They have networks of their own.
 
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{CapabilitySet, capabilities};
 use tests::wait::{eventually, pause, seconds, want};
 use tests::workloads::load::{Backend, Load};
 
@@ -71,6 +72,11 @@ pub fn rules(region: &Region) -> ((), String) {
     assert!(!connects(&job.job.netns(), db.address), "job got through");
     remove(region, "safe", &containers);
     ((), format!("api reaches db, job is refused{created}{allowed}"))
+}
+
+/// `warren expose` needs a capability that a container lacks by default.
+pub fn may_expose() -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_PTRACE))
 }
 
 pub fn expose(region: &Region) -> ((), String) {
