@@ -35,6 +35,7 @@ const FIRST_WITH_RULES: Version = [0, 3, 0];
 const FIRST_WITH_PLACEMENTS: Version = [0, 4, 0];
 const FIRST_WITH_LIMITS: Version = [0, 5, 0];
 const FIRST_WITH_FORWARDS: Version = [0, 7, 0];
+const FIRST_WITH_GUESTS: Version = [0, 8, 0];
 
 fn parse_version(text: &str) -> Version {
     let numbers: Vec<u32> = text.split('.').map(|number| number.parse().unwrap()).collect();
@@ -140,10 +141,25 @@ fn assert_placements(stored: &StoredState) {
 fn assert_forwards(state: &Path, stored: &StoredState) {
     assert_whole(&state.join("forwards.json"), serde_json::json!(*stored.host.forwards));
 
-    let ports = stored.host.forwards.values().flat_map(|forward| &forward.ports);
+    let unlabelled = stored.host.forwards.values().filter(|forward| forward.labels.is_empty());
+    let ports = unlabelled.flat_map(|forward| &forward.ports);
     let listeners: Vec<String> = ports.map(|port| port.listen_text()).collect();
     assert_eq!(listeners, ["db:5432", "db:53/udp", "127.0.0.1:8080"]);
     assert_eq!(stored.networks.values().filter(|network| network.is_internal()).count(), 1);
+}
+
+/// Checks what [`Scene::add_guest_label_and_withdrawal`] has left in a state directory.
+fn assert_guest_label_and_withdrawal(state: &Path, stored: &StoredState) {
+    assert_whole(&state.join("guests.json"), serde_json::json!(stored.host.guest_book.as_deref()));
+    let guest = stored.host.guests().next().unwrap();
+    assert_eq!(guest.name.as_str(), "alice");
+    assert!(guest.expires_s.is_some());
+
+    let labelled = stored.host.forwards.values().find(|forward| !forward.labels.is_empty()).unwrap();
+    assert_eq!(labelled.labels["traefik.enable"], "true");
+
+    let invitations = serde_json::json!(stored.host.invitations);
+    assert_eq!(invitations["withdrawn"].as_object().unwrap().len(), 1, "{invitations}");
 }
 
 /// Checks what [`Scene::add_limited_host`] has left in a state directory.
@@ -187,9 +203,11 @@ fn the_state_of_every_release_opens_whole() {
         let has_placements = release.version >= FIRST_WITH_PLACEMENTS;
         let has_limits = release.version >= FIRST_WITH_LIMITS;
         let has_forwards = release.version >= FIRST_WITH_FORWARDS;
+        let has_guests = release.version >= FIRST_WITH_GUESTS;
         let containers = if has_placements { 5 } else { 3 };
         let forwards = if has_forwards { 2 } else { 0 };
-        assert_eq!(stored.entries.len(), containers + forwards);
+        let guest_and_labelled = if has_guests { 2 } else { 0 };
+        assert_eq!(stored.entries.len(), containers + forwards + guest_and_labelled);
         assert_eq!(stored.networks.len(), if has_forwards { 3 } else { 2 });
         assert_eq!(stored.known.len(), if has_limits { 2 } else { 1 });
         for entry in &stored.entries {
@@ -252,6 +270,9 @@ fn the_state_of_every_release_opens_whole() {
         }
         if has_forwards {
             assert_forwards(&state, &stored);
+        }
+        if has_guests {
+            assert_guest_label_and_withdrawal(&state, &stored);
         }
         issue().ok();
         assert_eq!(["a", "b", "c"].map(|host| load(host).unwrap()), ["a", "b", "c"]);
@@ -387,6 +408,9 @@ fn record() {
         if version >= FIRST_WITH_LIMITS { Some(scene.add_limited_host(&previous_binary())) } else { None };
     if version >= FIRST_WITH_FORWARDS {
         scene.add_forwards();
+    }
+    if version >= FIRST_WITH_GUESTS {
+        scene.add_guest_label_and_withdrawal();
     }
 
     scene.hosts[0].stop_agent();

@@ -77,8 +77,10 @@ fn containers_are_only_named_in_another_region_or_after_an_older_down() {
     let server = lone_host(&lab);
     std::fs::copy(previous_release(), server.file("/root/previous")).unwrap();
 
-    for program in ["warren", "/root/previous"] {
-        server.run(&format!("{program} down --yes && warren up --region lab")).ok();
+    // Releases before 0.8.0 have kept no record.
+    let without_record = "warren down --yes && rm -r /var/lib/warren-disconnected";
+    for down in ["warren down --yes", "/root/previous down --yes", without_record] {
+        server.run(&format!("{down} && warren up --region lab")).ok();
         assert_eq!(networks_of(&server, "web"), "");
         repair_in_shell("container-disconnected", seconds(30), |line| server.run(line));
         server.reaches("web", "web.private.internal");

@@ -172,6 +172,15 @@ impl Scene {
         super::wait_for_saved_members(&self.hosts[1], 8);
     }
 
+    /// Gives host a a guest, an exposed service with a label, and a withdrawn invitation. Needs 0.8.0 or later.
+    pub fn add_guest_label_and_withdrawal(&self) {
+        let a = &self.hosts[0];
+        a.shell("warren guest add alice --network back --for 3000d --endpoint vpn.example.org").ok();
+        a.shell("warren expose -d --network back wiki 127.0.0.1:8000 --label traefik.enable=true").ok();
+        a.shell(&format!("warren invite rm {}", a.shell("warren invite").token())).ok();
+        super::wait_for_saved_members(&self.hosts[1], 10);
+    }
+
     fn has_saved(&self, file: &str) -> Result<(), String> {
         want(self.hosts[0].dir().join("state").join(file).exists(), file)
     }
