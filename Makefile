@@ -52,7 +52,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 
 check: ## formatting, lints, licences
 	@.ci/deps check
-	shellcheck .ci/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static,warren.openrc} $$(grep -l '^#!' node/dist/release/*) node/src/setup/scripts/*.sh tests/tests/e2e/{install/programs/package,release/openrc.sh}
+	shellcheck .ci/* tests/roots/* tests/kernel/{run,init,mixed,uml/{build,init,run}} node/dist/{all,check-memory,fallback,static,warren.openrc} $$(grep -l '^#!' node/dist/release/*) node/src/setup/scripts/*.sh tests/tests/e2e/{install/programs/package,release/openrc.sh}
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --lib --no-deps
@@ -87,7 +87,7 @@ e2e-newest-docker: ## some of e2e on the Docker of Debian unstable, without inst
 
 e2e-podman-network: ## warren as a network of Podman, in a Debian 13 root
 	@.ci/deps test
-	@$(TESTS) podman-network .ci/podman-5
+	@$(TESTS) podman-network tests/roots/podman-5
 
 e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs micromamba [MATCH=::nomad::]
 	@.ci/deps test
@@ -95,7 +95,7 @@ e2e-orchestrators: ## real Nomad and Kubernetes, from conda-forge; needs microma
 
 e2e-stack: ## real Traefik, Prometheus, PostgreSQL, Samba and Compose; needs micromamba and root [MATCH=::traefik::]
 	@.ci/deps stack
-	@.ci/server-root >/dev/null
+	@tests/roots/server >/dev/null
 	@THREADS=$(or $(THREADS),2) CARGO="$(CARGO)" .ci/stack .ci/tests stack
 
 stack-differential: ## random stacks on two hosts, beside a Traefik on each docker.sock: make stack-differential SEEDS=1..100
@@ -105,14 +105,14 @@ stack-differential: ## random stacks on two hosts, beside a Traefik on each dock
 
 e2e-server: ## boots, shutdowns, firewalls and removal on Debian 13 servers; needs root [MATCH=::life::]
 	@.ci/deps test
-	@.ci/server-root >/dev/null
-	@$(if $(ON_KERNEL),.ci/laptop-root >/dev/null)
+	@tests/roots/server >/dev/null
+	@$(if $(ON_KERNEL),tests/roots/laptop >/dev/null)
 	@echo "To repeat the server's life of this commit: make server-life SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED)"
 	previous=$$(.ci/release) && WARREN_PREVIOUS_BIN=$$previous WARREN_SEEDS=$(COMMIT_SEED)..$(COMMIT_SEED) THREADS=$(or $(THREADS),2) $(TESTS) server
 
 e2e-stock: ## the README, five guides and a reboot on a Debian 13 server with its own kernel, in QEMU; needs root
 	@.ci/deps kernel && .ci/deps stack
-	@.ci/stock-disk >/dev/null
+	@tests/roots/stock-disk >/dev/null
 	@VERBOSE=1 TEST_TIMEOUT_S=1800 $(TESTS) stock
 
 # Many seeds take longer than .ci/schedule allows one test.
@@ -123,7 +123,7 @@ year: ## a year of absences, wrong clocks and replaced hosts; needs root: make y
 
 server-life: ## random reboots, faults and repairs, beside a server without warren; needs root: make server-life SEEDS=1..30
 	@.ci/deps test
-	@.ci/server-root >/dev/null
+	@tests/roots/server >/dev/null
 	previous=$$(.ci/release) && $(BUILD) --bin warren \
 	 && WARREN_PREVIOUS_BIN=$$previous WARREN_SEEDS=$(or $(SEEDS),$(COMMIT_SEED)..$(COMMIT_SEED)) $(CARGO) test --workspace --test e2e -- server::life:: --nocapture
 
@@ -268,12 +268,12 @@ dist: ## a release for x86-64 and arm64 in target/dist: make dist [URL=where-it-
 # The tests serve the release at this address, inside their lab.
 lab-dist:
 	@.ci/deps release
-	@.ci/release-root >/dev/null
+	@tests/roots/release >/dev/null
 	$(MAKE) dist URL=http://192.0.2.254/dist IMAGE=192.0.2.254:5000/warren:dist
 
 e2e-release: lab-dist ## install a release by script and by image, on servers of many layouts; needs root [MATCH=::image::]
 	@.ci/next-release
-	@.ci/stock-disk >/dev/null
+	@tests/roots/stock-disk >/dev/null
 	@THREADS=$(or $(THREADS),2) TEST_TIMEOUT_S=1800 $(TESTS) release
 
 clean: ## remove build artifacts

@@ -358,7 +358,7 @@ impl Drop for Server {
 fn shared_root() -> &'static str {
     static ROOT: OnceLock<String> = OnceLock::new();
     ROOT.get_or_init(|| {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/server-root");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/roots/server");
         let output = Command::new(script).output().expect("the script runs");
         Outcome::of(script.to_owned(), &output).ok().stdout.trim().to_owned()
     })

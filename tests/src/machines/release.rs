@@ -77,10 +77,10 @@ pub fn target() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../target")
 }
 
-/// Boots a server from the root of `.ci/release-root`. The shell script `layout` changes its disk first.
+/// Boots a server from the root of `tests/roots/release`. The shell script `layout` changes its disk first.
 #[track_caller]
 pub fn empty_server(lab: &Lab, number: u8, layout: &str) -> Server {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/release-root");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/roots/release");
     let root = Outcome::of(script.to_owned(), &Command::new(script).output().expect("the script runs"));
 
     let server = Server::rent_with(lab, number, None, root.ok().stdout.trim(), |server| {

@@ -21,7 +21,7 @@ const SSH_OPTIONS: &str = "-F none -oBatchMode=yes -oLogLevel=error -oStrictHost
 
 /// The server. It loses its power and all changes to its disk on drop.
 pub struct StockServer {
-    /// What `.ci/stock-disk` has built.
+    /// What `tests/roots/stock-disk` has built.
     image_dir: PathBuf,
     lab_dir: PathBuf,
     switch: Netns,
@@ -33,7 +33,7 @@ impl StockServer {
     #[track_caller]
     pub fn power_on(lab: &Lab) -> StockServer {
         process::need(&["qemu-system-x86_64", "ssh"]);
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/stock-disk");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/roots/stock-disk");
         let built = Outcome::of(script.to_owned(), &Command::new(script).output().expect("the script runs"));
         let image_dir = PathBuf::from(built.ok().stdout.trim());
 
