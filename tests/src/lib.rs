@@ -19,7 +19,7 @@
 //!
 //! For many hosts, or for random faults in virtual time, use the crate `simulation` instead.
 //!
-//! Needs root, or `unshare -Urnmpf --mount-proc` with a private tmpfs on `/run`; and `ip`, `bridge` (Debian:
+//! Needs root, or `unshare -Urnmpf --mount-proc`; and `ip`, `bridge` (Debian:
 //! iproute2), `nft` (nftables), `dig` (bind9-dnsutils), `ping` (iputils-ping).
 
 pub mod checks;
@@ -29,6 +29,7 @@ pub mod container;
 pub mod faults;
 pub mod host;
 pub mod ids;
+pub mod isolation;
 pub mod lab;
 pub mod machines;
 pub mod netns;

@@ -1,11 +1,9 @@
 //! Runs programs that create a lab inside private namespaces, so that everything is removed when they exit.
 
 use std::ffi::OsStr;
-use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 
-use rustix::mount::{MountFlags, mount};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// Re-executes this program in new network, mount and PID namespaces, with the environment variable `key` set to
@@ -39,10 +37,4 @@ pub fn run_inside(key: &str, value: impl AsRef<OsStr>) -> Result<ExitStatus, Str
     let own = std::env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
     let ended = unshare.arg(own).args(std::env::args_os().skip(1)).env(key, value).status();
     ended.map_err(|error| error.to_string())
-}
-
-/// Mounts a private `/run` inside the new namespaces.
-pub fn own_run() -> io::Result<()> {
-    mount("warren", "/run", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, None)?;
-    Ok(())
 }

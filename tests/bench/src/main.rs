@@ -204,8 +204,9 @@ fn enter(target: &Path) -> ExitCode {
 }
 
 fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
-    if let Err(error) = stage::own_run() {
-        eprintln!("cannot mount a private /run: {error}");
+    // SAFETY: no other thread has started yet.
+    if let Err(error) = unsafe { tests::isolation::isolate_process() } {
+        eprintln!("cannot hide this machine's runtimes: {error}");
         return ExitCode::FAILURE;
     }
     let target = target_dir(dir);

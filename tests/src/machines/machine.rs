@@ -86,19 +86,15 @@ impl Machine {
         // Give the machine its own identity. systemd reads the host name from this file.
         fs::write(upper.join("etc/hostname"), format!("{name}\n")).expect("the overlay is writable");
         fs::write(upper.join("etc/machine-id"), "").expect("the overlay is writable");
-        // The local machine may run its own agent. Hide that agent's state with an overlay whiteout.
-        fs::create_dir_all(upper.join("var/lib")).expect("the overlay is writable");
-        let whiteout = process::command("mknod", Place::Here)
-            .arg(upper.join("var/lib/warren"))
-            .args(["c", "0", "0"])
-            .status();
-        assert!(
-            whiteout.is_ok_and(|status| status.success()),
-            "mknod failed in {}; run as root",
-            upper.display()
-        );
+
+        let mask = dir.join("mask");
+        fs::create_dir(&mask).expect("the overlay is writable");
+        if lower == Path::new("/") {
+            crate::isolation::mask_root(&mask, &upper).expect("the overlay is writable");
+        }
         prepare(&upper);
-        nspawn::mount_root(lower, &dir);
+        nspawn::mount_root(&[&mask, lower], &dir);
+
         let mut arguments = vec![format!("--machine={name}"), "--tmpfs=/var/lib/docker".to_owned()];
         if init == Init::Node {
             arguments[1] = format!("--bind={}/docker:/var/lib/docker", dir.display());
@@ -192,6 +188,7 @@ impl Machine {
     pub fn command(&self, line: &str) -> Command {
         let mut command = process::command("nsenter", Place::Here);
         command.args(["-t", &self.nspawn.init_pid(), "-a", "--", "sh", "-c", line]);
+        command.env("HOME", "/root").env_remove("DOCKER_CONFIG");
         command
     }
 

@@ -66,13 +66,14 @@ impl Nspawn {
     }
 }
 
-/// Mounts an overlay of `lower` at `dir`/root. Its changes go to `dir`/upper.
+/// Mounts an overlay of these layers, the highest first, at `dir`/root. Its changes go to `dir`/upper.
 #[track_caller]
-pub(crate) fn mount_root(lower: &Path, dir: &Path) {
+pub(crate) fn mount_root(layers: &[&Path], dir: &Path) {
     for name in ["upper", "work", "root", "docker"] {
         fs::create_dir_all(dir.join(name)).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     }
 
+    let lower = std::env::join_paths(layers).expect("paths contain no colon");
     let options = format!("lowerdir={},upperdir={1}/upper,workdir={1}/work", lower.display(), dir.display());
     let options = CString::new(options).expect("paths contain no NUL");
     mount("overlay", dir.join("root"), "overlay", MountFlags::empty(), options.as_c_str())

@@ -100,7 +100,7 @@ impl Server {
         crate::programs::docker::CGROUPS.require();
         process::need(&["systemd-nspawn", "nsenter"]);
         let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
-        nspawn::mount_root(Path::new(root), &dir);
+        nspawn::mount_root(&[Path::new(root)], &dir);
 
         let server = Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
         server.configure();

@@ -1,7 +1,6 @@
 //! A Docker daemon for one host. It runs in the host's namespace and stores its data in the host's directory.
 //!
-//! Several daemons can run on one machine. If the machine cannot run Docker, starting a daemon panics with the reason,
-//! so tests that need Docker fail instead of being skipped.
+//! Several daemons can run on one machine. Each starts its own containerd, because [`crate::isolation`] hides the machine's.
 //!
 //! The programs come from `PATH`. `.ci/newest-docker` runs a test with a newer Docker than the machine's.
 

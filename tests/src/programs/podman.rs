@@ -48,12 +48,15 @@ impl Podman {
     }
 
     fn lay_out(&self, host: &Host) -> std::io::Result<()> {
+        crate::isolation::hide_podman_cache()?;
         fs::create_dir_all(self.dir.join("hooks.d"))?;
         // Podman's defaults need privileges that some machines deny.
         let limits = "[containers]\ndefault_ulimits=[\"nofile=1024:4096\",\"nproc=4096:4096\"]\n";
         let plugins = self.dir.join("netavark");
         let network = format!("[network]\nnetavark_plugin_dirs=[\"{}\"]\n", plugins.display());
-        fs::write(self.dir.join("containers.conf"), format!("{limits}{network}"))?;
+        // By default, all Podmans of a machine share their locks.
+        let locks = "[engine]\nlock_type=\"file\"\n";
+        fs::write(self.dir.join("containers.conf"), format!("{limits}{network}{locks}"))?;
         fs::create_dir_all(&plugins)?;
         symlink(process::warren(), plugins.join("warren"))?;
         let mut hook: Value = serde_json::from_str(include_str!("../../../node/dist/hooks.d/warren.json"))?;

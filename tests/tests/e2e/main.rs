@@ -19,3 +19,13 @@ mod server;
 mod stack;
 mod tables;
 mod years;
+
+/// Runs before `main`: once the test harness has started its threads, the process can no longer change its mount namespace.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static ISOLATE: extern "C" fn() = isolate;
+
+extern "C" fn isolate() {
+    // SAFETY: no other thread exists before `main`.
+    unsafe { tests::isolation::isolate_process() }.expect("the machine's runtimes can be hidden");
+}

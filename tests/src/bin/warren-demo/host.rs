@@ -136,8 +136,8 @@ fn lay_out(name: &str) -> io::Result<()> {
     make_read_only(c"/")?;
     mount("proc", "/proc", "proc", MountFlags::empty(), None)?;
     mount(name, "/run", "tmpfs", MountFlags::empty(), c"mode=755")?;
-    make_writable("/etc", &["warren", "containers", "resolv.conf", "hostname"])?;
-    make_writable("/var/lib", &["warren"])?;
+    make_writable("/etc", &["warren", "containers", "nomad.d", "resolv.conf", "hostname"])?;
+    make_writable("/var/lib", &["warren", "warren-disconnected"])?;
     fs::write("/etc/resolv.conf", "")?;
     fs::write("/etc/hostname", format!("{name}\n"))?;
     let staged = Path::new(PROGRAMS).with_extension("new");

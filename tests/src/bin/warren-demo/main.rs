@@ -41,8 +41,10 @@ fn demo(is_kept: bool) -> std::io::Result<ExitCode> {
     // Silence the default panic output: a failed step panics, and the reporter prints the message itself.
     std::panic::set_hook(Box::new(|_| {}));
     if let Ok(descriptor) = env::var(INSIDE) {
-        stage::own_run()
-            .map_err(|error| std::io::Error::other(format!("cannot mount a private /run: {error}")))?;
+        // SAFETY: no other thread has started yet.
+        unsafe { tests::isolation::isolate_process() }.map_err(|error| {
+            std::io::Error::other(format!("cannot hide this machine's runtimes: {error}"))
+        })?;
         let map = is_kept.then(|| keep::inherit(&descriptor)).transpose()?;
         let mut reporter = Reporter::new(story::steps(is_kept), None);
         let region = story::run(&mut reporter, is_kept);

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::UdpSocket;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use rustix::mount::mount_bind;
 use tests::clients::traffic::{Echo, ask_tcp};
@@ -14,8 +14,6 @@ use tests::{Container, Host, Lab, Netns, eventually, process, seconds, want};
 const PUBLIC_ADDRESS: &str = "192.0.2.80";
 /// Connects to `web` with the container's first query and first packet.
 const CONNECT: &str = "nc -w 9 web 80 -e busybox true";
-/// Set in a test process that has its own mount namespace.
-const HAS_OWN_MOUNTS: &str = "WARREN_TEST_OWN_MOUNTS";
 
 /// The app `web` in the network `shop` on the second host, and a name server for public names on the first.
 struct Shop {
@@ -79,15 +77,7 @@ fn words(line: &str) -> Vec<&str> {
 
 #[test]
 fn docker_containers_with_userns_remap_are_full_members() {
-    // dockerd takes the ids from /etc/subuid and /etc/subgid. To leave this machine's files alone, the test runs again
-    // in a mount namespace, and replaces them there.
-    if std::env::var_os(HAS_OWN_MOUNTS).is_none() {
-        let mut again = Command::new("unshare");
-        again.arg("--mount").arg(std::env::current_exe().unwrap()).env(HAS_OWN_MOUNTS, "1");
-        let output = again.args(["--exact", std::thread::current().name().unwrap()]).output().unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        return assert!(output.status.success() && printed.contains(" 1 passed"), "{printed}");
-    }
+    // dockerd takes the ids from /etc/subuid and /etc/subgid. The mounts below cover them only for this process.
     let lab = Lab::new("remap");
     let ids = lab.dir().join("subuid");
     fs::write(&ids, "daemon:200000:65536\n").unwrap();

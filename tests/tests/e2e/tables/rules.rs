@@ -323,7 +323,7 @@ fn the_rules_of_a_thousand_networks_reach_a_new_host() {
 fn an_agent_in_a_user_namespace_takes_all_rules_and_notices_drift() {
     if fs::read_to_string("/proc/self/uid_map").unwrap().contains(&u32::MAX.to_string()) {
         let mut again = std::process::Command::new("unshare");
-        again.args(["--map-root-user", "--net", "--mount"]);
+        again.args(["--map-root-user", "--net"]);
         again.arg(std::env::current_exe().unwrap());
         let output = again.args(["--exact", std::thread::current().name().unwrap()]).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
