@@ -48,6 +48,25 @@ pub fn containerd_store() -> Option<&'static [&'static str]> {
     (major_version() >= 28).then_some(&["--feature=containerd-snapshotter=true"])
 }
 
+/// The path of Compose. Docker's plugin, which also runs by itself, comes first: `docker-compose` may be version 1, which
+/// fails with Docker 26.
+#[track_caller]
+pub fn compose_program() -> String {
+    let mut directories = Vec::from_iter(std::env::var("WARREN_DOCKER_PLUGINS"));
+    for parent in ["/usr/local/lib", "/usr/local/libexec", "/usr/lib", "/usr/libexec"] {
+        directories.push(format!("{parent}/docker/cli-plugins"));
+    }
+
+    for directory in directories {
+        let plugin = format!("{directory}/docker-compose");
+        if Path::new(&plugin).is_file() {
+            return plugin;
+        }
+    }
+    process::need(&["docker-compose"]);
+    "docker-compose".to_owned()
+}
+
 /// A Docker daemon. Dropping it stops the daemon and its containers.
 pub struct Docker {
     netns: Netns,
@@ -71,7 +90,7 @@ impl Docker {
     pub fn start_with(host: &Host, options: &[&str]) -> Docker {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         CGROUPS.require();
-        process::need(&["dockerd", "busybox", "iptables"]);
+        process::need(&["dockerd", "docker", "busybox", "iptables"]);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let driver = format!("warren-{}-{number}", std::process::id());
         let docker = Docker {
@@ -187,8 +206,7 @@ impl Docker {
     /// later versions put `-`.
     #[track_caller]
     pub fn compose(&self, dir: &Path, args: &[&str]) -> Outcome {
-        process::need(&["docker-compose"]);
-        self.client("docker-compose", dir, args)
+        self.client(&compose_program(), dir, args)
     }
 
     /// Runs another client against this daemon, in the directory `dir`.

@@ -7,7 +7,7 @@ use hickory_proto::rr::RecordType;
 use tests::clients::dns;
 use tests::programs::docker::{Docker, IMAGE};
 use tests::programs::podman::Podman;
-use tests::{Host, Lab, Netns, Outcome, eventually, process, seconds, want};
+use tests::{Host, Lab, Netns, eventually, process, seconds, want};
 
 const COMPOSE_FILE: &str = "
 services:
@@ -171,17 +171,13 @@ fn names_follow_renames_aliases_restarts_and_health() {
 
 #[test]
 fn compose_projects_have_their_own_services_and_one_offs_get_no_requests() {
-    process::need(&["docker-compose"]);
     let lab = Lab::new("projects");
     let ([a, b], docker) = region(&lab);
     let client = a.container("client");
     client.attach("shop", "client", &[]).ok();
     fs::write(lab.dir().join("compose.yaml"), COMPOSE_FILE).unwrap();
     let compose = |line: &str| {
-        let mut command = process::command("docker-compose", process::Place::Here);
-        command.env("DOCKER_HOST", format!("unix://{}", docker.socket().display()));
-        let output = command.current_dir(lab.dir()).args(words(line)).output().unwrap();
-        Outcome::of(format!("docker-compose {line}"), &output).ok();
+        docker.compose(lab.dir(), &words(line)).ok();
     };
     compose("-p red up -d --scale db=2");
     compose("-p blue up -d");

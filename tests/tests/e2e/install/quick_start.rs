@@ -8,7 +8,7 @@ use std::path::Path;
 use tests::checks::guide::{self, Step, steps};
 use tests::machines::machine::{Foreground, Init, Machine};
 use tests::machines::ssh;
-use tests::programs::docker::image_of;
+use tests::programs::docker::{compose_program, image_of};
 use tests::{Lab, eventually, process, seconds, wait, want};
 
 /// The README's placeholder for the randomly generated region name.
@@ -35,6 +35,7 @@ done"#;
 /// Starts a machine with Docker and warren, but no warren configuration or services. It has the package in
 /// `WARREN_PACKAGE`, or else only the binary.
 pub fn machine(lab: &Lab, init: Init, name: &str, number: u8) -> Machine {
+    process::need(&["dockerd", "docker", "busybox", "iptables"]);
     let prepare = |upper: &Path| {
         let [nginx, curl] = ["root/nginx", "root/curl"].map(|dir| upper.join(dir));
         image_of(&nginx, &[], |root| {
@@ -63,7 +64,6 @@ fn four_commands() -> Vec<Step> {
 
 /// Runs the README's commands. Without systemd, `warren up` keeps running in the foreground.
 fn quick_start(name: &str, init: Init) {
-    process::need(&["dockerd", "docker", "busybox", "iptables"]);
     let lab = Lab::new(name);
     let machines = ["host-a", "host-b"]
         .map(|host| (host, machine(&lab, init, host, if host == "host-a" { 1 } else { 2 })));
@@ -132,7 +132,6 @@ fn the_guides_for_deploys_and_rules_work_as_written() {
 }
 
 fn follow_guides(name: &str, pages: &[&str]) {
-    process::need(&["dockerd", "docker", "docker-compose", "busybox", "iptables"]);
     let lab = Lab::new(name);
     let [a, b, c] =
         [("host-a", 1), ("host-b", 2), ("host-c", 3)].map(|(name, n)| machine(&lab, Init::Systemd, name, n));
@@ -156,7 +155,7 @@ fn follow_guides(name: &str, pages: &[&str]) {
             "host-b" => &b,
             _ => &c,
         };
-        let line = format!("cd /root/shop; {}", command.replace("docker compose", "docker-compose"));
+        let line = format!("cd /root/shop; {}", command.replace("docker compose", &compose_program()));
         if output.is_empty() {
             machine.run(&line).ok();
             continue;

@@ -6,7 +6,7 @@ use std::fs;
 use tests::checks::guide::{self, steps};
 use tests::machines::machine::{Init, Machine};
 use tests::machines::stock::StockServer;
-use tests::programs::docker::image_of;
+use tests::programs::docker::{compose_program, image_of};
 use tests::wait::timed;
 use tests::{Lab, Outcome, eventually, process, seconds, want};
 
@@ -63,9 +63,9 @@ impl Hosts {
     fn run(&self, host: &str, command: &str) -> Outcome {
         let line = format!("cd /root/shop; {command}");
         let (outcome, took) = timed(|| match host {
-            "host-a" => self.a.run(&line.replace("docker compose", "docker-compose")),
+            "host-a" => self.a.run(&line.replace("docker compose", &compose_program())),
             "host-b" => self.b.run(&line),
-            _ => self.c.run(&line.replace("docker compose", "docker-compose")),
+            _ => self.c.run(&line.replace("docker compose", &compose_program())),
         });
         eprintln!("{host}# {command}  ({took:.0?}, exit code {})", outcome.code);
         outcome

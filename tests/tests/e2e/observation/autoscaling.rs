@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tests::checks::guide;
 use tests::process::{self, Background};
-use tests::programs::docker::{Docker, IMAGE};
+use tests::programs::docker::{Docker, IMAGE, compose_program};
 use tests::wait::pause;
 use tests::{Container, Host, Lab, eventually, seconds, want};
 
@@ -65,7 +65,8 @@ fn start_app(host: &Host, docker: &Docker) {
     let file = guide::file(GUIDE, "compose.yaml").replace("nginx:alpine", &server);
     fs::write(host.dir().join("compose.yaml"), file).unwrap();
     eventually(seconds(30), "Compose starts the app", || {
-        let output = beside_compose_file(host, docker, "docker-compose").args(["up", "-d"]).output().unwrap();
+        let output =
+            beside_compose_file(host, docker, &compose_program()).args(["up", "-d"]).output().unwrap();
         want(output.status.success(), output)
     });
 }
@@ -89,7 +90,7 @@ fn load(host: &Host, client: &Container, rate: u32, url: &str) -> Background {
 #[test]
 #[ignore = "needs Prometheus, and takes minutes: make monitoring"]
 fn a_private_app_scales_up_and_down_with_its_load() {
-    process::need(&["prometheus", "promtool", "docker-compose", "hey", "jq", "curl"]);
+    process::need(&["prometheus", "promtool", "hey", "jq", "curl"]);
     let lab = Lab::new("scale");
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let ([a, b], docker) = (&hosts, Docker::start(&hosts[1]));
@@ -104,7 +105,7 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     let _prometheus = start_prometheus(b);
     let mut script = beside_compose_file(b, &docker, "bash");
     script.envs([("TARGET", "20"), ("MAX", "3"), ("WINDOW", "10s"), ("INTERVAL", "2"), ("DELAY", "5")]);
-    script.env("COMPOSE", "docker-compose").arg(format!("{EXAMPLES}/autoscale.sh"));
+    script.env("COMPOSE", compose_program()).arg(format!("{EXAMPLES}/autoscale.sh"));
     let _script = Background::start(script, "shop api");
     let members = |count: u32| holds(b, &format!("sum(warren_app_members{{app='api'}}) == {count}"));
     let rate = "sum(rate(warren_app_requests_total{app='api'}[10s]))";

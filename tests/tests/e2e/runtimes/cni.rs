@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use hickory_proto::rr::RecordType;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tests::clients::dns;
 use tests::clients::traffic::{Echo, ask_tcp, ask_udp};
@@ -461,18 +461,24 @@ impl<'a> Ctr<'a> {
     }
 
     #[track_caller]
-    fn netns(&self) -> Netns {
-        let pid = eventually(seconds(30), &format!("{} is running", self.id), || {
+    fn pid(&self) -> String {
+        eventually(seconds(30), &format!("{} is running", self.id), || {
             let list = self.ctr("task ls");
             let line = list.lines().find(|line| line.starts_with(self.id) && line.contains("RUNNING"));
             line.and_then(|line| line.split_whitespace().nth(1)).map(str::to_owned).ok_or(list.clone())
-        });
-        Netns::at(format!("/proc/{pid}/ns/net"))
+        })
     }
 
-    /// Kills the container, which makes `ctr` call the plugin's DEL.
+    #[track_caller]
+    fn netns(&self) -> Netns {
+        Netns::at(format!("/proc/{}/ns/net", self.pid()))
+    }
+
+    /// Kills the container, which makes `ctr` call the plugin's DEL. Since containerd 1.7, `ctr task kill` would call CNI
+    /// itself, without this container's mounts.
     fn end(mut self) {
-        self.ctr(&format!("task kill -s SIGKILL {}", self.id));
+        let pid = Pid::from_raw(self.pid().parse().unwrap()).unwrap();
+        kill_process(pid, Signal::KILL).unwrap();
         eventually(seconds(30), "ctr exits with its container", || {
             want(matches!(self.child.try_wait(), Ok(Some(_))), "")
         });
