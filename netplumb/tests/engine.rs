@@ -291,6 +291,7 @@ fn a_removed_namespace_does_not_stop_other_interfaces() {
 
 #[test]
 fn the_engine_interoperates_with_wireguard_go() {
+    support::needs::need(&["wg", "wireguard-go"]);
     let mut engine = sharded();
     let (a, b) = (Member::new(1), Member::new(2));
     join(&a.bind, "192.0.2.1/24", &b.bind, "192.0.2.2/24");

@@ -6,6 +6,9 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers panic too")]
 
+#[path = "../../tests/src/needs.rs"]
+mod needs;
+
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
@@ -155,6 +158,7 @@ impl Nsd {
         }
         fs::write(dir.join("nsd.conf"), config).unwrap();
         let log = fs::File::create(dir.join("log")).unwrap();
+        needs::need(&["nsd"]);
         let mut command = Command::new("nsd");
         command
             .arg("-d")
@@ -163,7 +167,7 @@ impl Nsd {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        let child = command.spawn().expect("cannot run `nsd` (apt-get install nsd)");
+        let child = command.spawn().expect("nsd runs");
         let mut nsd = Nsd { child, socket: client_socket(port) };
         let ask = Ask { name: SUFFIX.into(), rtype: 6, class: IN, flags: [0, 0], edns: None }.bytes();
         let answers = || {

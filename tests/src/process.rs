@@ -10,6 +10,9 @@ use std::sync::mpsc::{Sender, channel};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::needs;
+pub use crate::needs::need;
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Where a child runs.
@@ -24,6 +27,10 @@ pub enum Place {
 
 /// Builds a command that runs in `place` and is killed when its parent exits.
 pub fn command(program: &str, place: Place) -> Command {
+    if needs::packages(program).is_some() {
+        need(&[program]);
+    }
+
     let mut command = Command::new(program);
     for (variable, _) in std::env::vars().filter(|(name, _)| name.starts_with("WARREN_")) {
         command.env_remove(variable);
@@ -92,19 +99,6 @@ pub fn left_out(test: &str, why: &str) {
     written.expect("the list of skipped tests is writable");
 }
 
-/// Panics with an install hint if a program is missing. Each program must be listed in `tests/programs`.
-#[track_caller]
-pub fn need(programs: &[&str]) {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = |program: &str| std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
-    let missing: Vec<String> = programs
-        .iter()
-        .filter(|program| !found(program))
-        .map(|program| format!("`{program}` (apt-get install {})", packages(program)))
-        .collect();
-    assert!(missing.is_empty(), "not found in PATH: {}", missing.join(", "));
-}
-
 /// The path of one of PostgreSQL's programs. Debian has only wrappers in `PATH`, and not for all of them.
 #[track_caller]
 pub fn postgres_program(name: &str) -> String {
@@ -113,15 +107,6 @@ pub fn postgres_program(name: &str) -> String {
     let newest =
         versions.map(|version| version.path().join("bin").join(name)).filter(|path| path.exists()).max();
     newest.unwrap_or_else(|| panic!("PostgreSQL has no {name}")).display().to_string()
-}
-
-/// The Debian packages that provide a program.
-#[track_caller]
-fn packages(program: &str) -> String {
-    let lines = include_str!("../programs").lines().map(|line| line.split_whitespace());
-    let mut line = lines.into_iter().find(|line| line.clone().next() == Some(program));
-    let line = line.as_mut().unwrap_or_else(|| panic!("{program} has no line in tests/programs"));
-    line.skip(2).collect::<Vec<_>>().join(" ")
 }
 
 /// A child that is killed when this is dropped.

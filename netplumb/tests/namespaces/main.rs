@@ -6,6 +6,8 @@ mod datapath;
 mod inspect;
 mod kernel;
 mod lab;
+#[path = "../../../tests/src/needs.rs"]
+mod needs;
 #[path = "../support/patience.rs"]
 mod patience;
 #[path = "../../../tests/src/rights.rs"]

@@ -1,5 +1,7 @@
 //! Temporary network namespaces. Each belongs to a thread and ends with it.
 
+#[path = "../../../tests/src/needs.rs"]
+pub mod needs;
 #[path = "../../../tests/src/rights.rs"]
 pub mod rights;
 

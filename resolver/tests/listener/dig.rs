@@ -130,11 +130,12 @@ impl Dig {
     fn ask(&self, options: &str) -> Vec<String> {
         let zone = format!("{NETWORK}.{SUFFIX}");
         let options = options.replace("ZONE", &zone).replace("APP", APP);
+        crate::needs::need(&["dig"]);
         let output = Command::new("dig")
             .args(["-r", "+tries=1", &format!("@{}", self.0.ip()), "-p", &self.0.port().to_string()])
             .args(options.split(' '))
             .output()
-            .expect("cannot run `dig` (apt-get install bind9-dnsutils)");
+            .expect("dig runs");
         let text = String::from_utf8(output.stdout).unwrap();
         let bad = ["malformed", "extra bytes", "WARNING: Message", "connection timed out", "mismatch"];
         assert!(!bad.iter().any(|word| text.contains(word)), "{options}: {text}");

@@ -4,6 +4,8 @@
 
 mod churn;
 mod dig;
+#[path = "../../../tests/src/needs.rs"]
+mod needs;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;

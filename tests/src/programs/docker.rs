@@ -30,6 +30,7 @@ pub const IMAGE: &str = "busybox:lab";
 pub const CGROUPS: Right = Right {
     what: "create control groups (root, with a writable /sys/fs/cgroup; in a container, --privileged)",
     trial: &["sh", "-c", "[ -w /sys/fs/cgroup/cgroup.procs ] || [ -w /sys/fs/cgroup/pids/cgroup.procs ]"],
+    programs: &[],
 };
 
 /// The major version of the dockerd in `PATH`, such as 20 or 28.
@@ -289,14 +290,17 @@ pub fn image(dir: &Path) -> PathBuf {
 /// libraries. `more` can add further files.
 #[track_caller]
 pub fn image_of(dir: &Path, files: &[&str], more: impl FnOnce(&Path) -> io::Result<()>) -> PathBuf {
+    process::need(&["busybox"]);
     let (root, tar) = (dir.join("image"), dir.join("image.tar"));
     let lay_out = || -> io::Result<()> {
         fs::create_dir_all(root.join("bin"))?;
         fs::create_dir_all(root.join("tmp"))?;
         files.iter().try_for_each(|file| copy(Path::new(file), &root))?;
         more(&root)?;
-        let busybox = ["/bin/busybox", "/usr/bin/busybox"].iter().find(|path| Path::new(path).exists());
-        fs::copy(busybox.ok_or(io::ErrorKind::NotFound)?, root.join("bin/busybox"))?;
+        let paths = ["/bin/busybox", "/usr/bin/busybox", "/usr/sbin/busybox"].map(Path::new);
+        let busybox = paths.into_iter().find(|path| path.exists()).ok_or(io::ErrorKind::NotFound)?;
+        fs::copy(busybox, root.join("bin/busybox"))?;
+        copy_libraries(busybox, &root)?;
         for applet in ["sh", "cat", "ip", "nslookup", "sleep", "usleep", "nc", "date", "grep"] {
             symlink("busybox", root.join("bin").join(applet))?;
         }
@@ -321,6 +325,10 @@ fn copy(file: &Path, root: &Path) -> io::Result<()> {
     }
     to.parent().map_or(Ok(()), fs::create_dir_all)?;
     fs::copy(file, &to)?;
+    copy_libraries(file, root)
+}
+
+fn copy_libraries(file: &Path, root: &Path) -> io::Result<()> {
     let needed = Command::new("ldd").arg(file).stderr(Stdio::null()).output()?.stdout;
     let needed = String::from_utf8_lossy(&needed);
     let libraries = needed.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));

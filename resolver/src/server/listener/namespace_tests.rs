@@ -1,5 +1,7 @@
 //! Listeners in network namespaces, queried with dig. Needs root, iproute2 and bind9-dnsutils.
 
+#[path = "../../../../tests/src/needs.rs"]
+mod needs;
 #[path = "../../../../tests/src/rights.rs"]
 mod rights;
 
@@ -26,6 +28,7 @@ struct Namespace(String);
 impl Namespace {
     fn new(name: &str) -> Namespace {
         rights::NAMESPACES.require();
+        needs::need(&["dig"]);
         let namespace = Namespace(format!("warren-dns-{name}-{}", std::process::id()));
         run("ip", &["netns", "add", &namespace.0]);
         run("ip", &["-n", &namespace.0, "link", "set", "lo", "up"]);

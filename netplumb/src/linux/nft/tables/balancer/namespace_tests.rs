@@ -1,5 +1,7 @@
 //! The balancer on a kernel without timeout policies. Needs root, `ip` and `nft`.
 
+#[path = "../../../../../../tests/src/needs.rs"]
+mod needs;
 #[path = "../../../../../../tests/src/rights.rs"]
 mod rights;
 
