@@ -1,4 +1,7 @@
 # Targets for developers and CI. `make help` lists them.
+ifneq ($(shell uname -s),Linux)
+$(error warren needs Linux, and this machine runs $(shell uname -s): use a virtual machine with Linux)
+endif
 SHELL := /bin/bash
 CARGO ?= cargo
 ROOT  := $(if $(filter 0,$(shell id -u)),,sudo -E)
@@ -24,8 +27,15 @@ export PATH := $(PATH):/usr/sbin:/sbin
 
 .PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist lab-dist e2e-release clean deps
 
-help: ## this list
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 21
+FIRST_TARGETS := demo install uninstall test check e2e sim docs
+# Prints the help of the targets that grep selects with the options $1.
+describe = grep -hE '^[a-z0-9-]+:.*\#\#' $(MAKEFILE_LIST) | grep $1 | sed -E 's/:.*\#\# /\t/; s/^/  /' | expand -t 23
+
+help:
+	@echo 'To start with:'
+	@for target in $(FIRST_TARGETS); do $(call describe,^$$target:); done
+	@printf '\nFor work on warren (see CONTRIBUTING.md):\n'
+	@$(call describe,-v $(FIRST_TARGETS:%=-e ^%:))
 
 demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leaves them running
 	@.ci/deps demo
@@ -33,7 +43,7 @@ demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leav
 	$(BUILD) --bin warren --bin warren-demo
 	@target/debug/warren-demo $(if $(filter-out 0,$(KEEP)),--keep)
 
-test: ## unit tests, simulation, and an end-to-end test of each feature
+test: ## unit tests, simulation, and an end-to-end test of each feature; INSTALL=0 installs no packages
 	@.ci/deps test
 	@rm -f target/left-out
 	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=1..20'; code=$$?; .ci/skips; exit $$code
@@ -218,7 +228,7 @@ docs: reference ## the documentation as a searchable site: target/site/index.htm
 fmt: ## format the code
 	$(CARGO) fmt --all
 
-install: ## the command, its units, manual pages and completions: make install [PREFIX=/usr/local] [DESTDIR=]
+install: ## build and install the command, its units, manual pages and completions: make install [PREFIX=/usr/local] [DESTDIR=]
 	@node/dist/check-memory
 	$(CARGO) build --release -p node --bin warren
 	$(ROOT) env DESTDIR=$(DESTDIR) PREFIX=$(PREFIX) node/dist/install

@@ -1,5 +1,6 @@
 //! Installation, upgrades and the first commands.
 
+mod commands;
 mod demo;
 mod package;
 mod programs;
