@@ -32,7 +32,7 @@ pub mod ids;
 pub mod isolation;
 pub mod lab;
 pub mod machines;
-mod needs;
+pub mod needs;
 pub mod netns;
 pub mod process;
 pub mod programs;

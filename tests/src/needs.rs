@@ -6,15 +6,20 @@
 /// Ends the test unless all of these programs are in `PATH`.
 #[track_caller]
 pub fn need(programs: &[&str]) {
-    let path = std::env::var_os("PATH").unwrap_or_default();
     for program in programs {
-        if std::env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
+        if is_in_path(program) {
             continue;
         }
 
         let packages = packages(program).unwrap_or_else(|| panic!("{program} has no line in tests/programs"));
         panic!("this test lacks the program {program} (on Debian, install {packages})");
     }
+}
+
+/// Whether a directory of `PATH` has this program.
+pub fn is_in_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// The Debian packages that provide a program.

@@ -36,7 +36,10 @@ pub fn serve(hosts: &[DemoHost], listener: &TcpListener) -> io::Result<()> {
     println!(
         "For a shell on a host, run one of these in another terminal, as the same user. A command may follow."
     );
-    hosts.iter().for_each(|host| println!("  {own} shell {}", host.name));
+    let sudo = if std::env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
+    for host in hosts {
+        println!("  {sudo}{own} shell {}", host.name);
+    }
     println!("There, try `warren ps --all`, `warren map`, or\n  {CURL}");
     println!(
         "The hosts have no Docker and no internet, so `warren doctor` warns that public names do not resolve."

@@ -11,14 +11,18 @@ mod simulated;
 mod story;
 
 use std::env;
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
 
 use reporter::Reporter;
+use tests::needs::is_in_path;
 use tests::stage;
 
 /// Environment variable that is set when the demo re-executes itself inside its own namespaces. With `--keep`, its
 /// value is the descriptor of the live map's listener.
 const INSIDE: &str = "WARREN_DEMO_INSIDE";
+/// What real hosts need.
+const PROGRAMS: [&str; 8] = ["unshare", "nsenter", "ip", "bridge", "ss", "nft", "ping", "curl"];
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().collect();
@@ -54,14 +58,44 @@ fn demo(is_kept: bool) -> std::io::Result<ExitCode> {
         }
         return Ok(code);
     }
-    let descriptor = if is_kept { keep::listen()? } else { String::new() };
-    match stage::run_inside(INSIDE, descriptor) {
-        Ok(status) => Ok(ExitCode::from(status.code().unwrap_or(1) as u8)),
-        Err(lacks) if is_kept => Err(std::io::Error::other(format!("KEEP=1 needs real hosts. {lacks}."))),
-        Err(lacks) => {
-            let mut reporter = Reporter::new(simulated::STEPS, Some(&lacks));
-            simulated::run(&mut reporter);
-            Ok(reporter.end())
+
+    let Some(obstacle) = find_obstacle()? else {
+        let descriptor = if is_kept { keep::listen()? } else { String::new() };
+        let status = stage::run_inside(INSIDE, descriptor).map_err(std::io::Error::other)?;
+        return Ok(ExitCode::from(status.code().unwrap_or(1) as u8));
+    };
+    if is_kept {
+        return Err(std::io::Error::other(format!("KEEP=1 needs real hosts. {obstacle}.")));
+    }
+
+    let mut reporter = Reporter::new(simulated::STEPS, Some(&obstacle));
+    simulated::run(&mut reporter);
+    Ok(reporter.end())
+}
+
+/// Why there can be no real hosts. If that is the lack of root, and sudo needs no password, the demo starts again with it.
+fn find_obstacle() -> std::io::Result<Option<String>> {
+    if let Some(program) = PROGRAMS.into_iter().find(|program| !is_in_path(program)) {
+        return Ok(Some(format!("This machine lacks the program {program}")));
+    }
+    let Err(obstacle) = stage::check() else { return Ok(None) };
+    if rustix::process::geteuid().is_root() {
+        return Ok(Some(obstacle));
+    }
+
+    let has_sudo =
+        Command::new("sudo").args(["-n", "true"]).output().is_ok_and(|output| output.status.success());
+    if !has_sudo {
+        return Ok(Some(format!("{obstacle}. Run `sudo -v`, and then `make demo` again")));
+    }
+
+    eprintln!("{obstacle}: using sudo.");
+    let mut sudo = Command::new("sudo");
+    sudo.args(["-n", "env"]);
+    for (name, value) in env::vars() {
+        if name == "PATH" || name == "NO_COLOR" || name.starts_with("WARREN_") {
+            sudo.arg(format!("{name}={value}"));
         }
     }
+    Err(sudo.arg(env::current_exe()?).args(env::args_os().skip(1)).exec())
 }
