@@ -58,7 +58,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make '{upgrade-check,e2e-server}' ON_KERNEL=1' \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
-	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64}; code=$$?; .ci/skips; exit $$code
+	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64} tests/roots/workstation; code=$$?; .ci/skips; exit $$code
 
 check: ## formatting, lints, licences
 	@.ci/deps check
