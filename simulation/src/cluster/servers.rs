@@ -69,7 +69,7 @@ pub fn toggle_drain(cluster: &mut Cluster, host: usize, member: &MemberId) -> an
                 let options = DrainOptions {
                     timeout: DRAIN_TIMEOUT,
                     requires_successor: false,
-                    awaits_uploads: false,
+                    awaits_log_streams: false,
                     ttl_s: 1,
                 };
                 members.drain(&containers, options).await

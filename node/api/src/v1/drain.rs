@@ -135,7 +135,7 @@ pub(crate) async fn drain_containers(
     let options = DrainOptions {
         timeout,
         requires_successor: require_successor,
-        awaits_uploads: require_successor || timeout_s.is_some(),
+        awaits_log_streams: require_successor || timeout_s.is_some(),
         ttl_s: api.config.dns.ttl_s,
     };
     // The server drops this future if the caller leaves, but not the task.

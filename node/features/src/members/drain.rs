@@ -39,8 +39,8 @@ pub struct DrainOptions {
     pub timeout: Duration,
     /// Whether the drain fails if a container has no ready successor by then.
     pub requires_successor: bool,
-    /// Whether a connection on which only the client sends gets the whole timeout. It may be an upload.
-    pub awaits_uploads: bool,
+    /// Whether even a connection that seems to carry logs gets the whole timeout.
+    pub awaits_log_streams: bool,
     /// The TTL of DNS answers, for the notes.
     pub ttl_s: u32,
 }

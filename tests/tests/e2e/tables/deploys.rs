@@ -323,15 +323,16 @@ fn a_drain_outlives_its_caller_until_it_is_undone() {
 }
 
 #[test]
-fn only_a_drain_with_options_waits_for_a_server_that_never_answers() {
+fn only_a_drain_with_options_waits_for_a_log_server() {
+    const SYSLOG: u16 = 514;
     let lab = Lab::new("deploys-logs");
     let [a] = &region(&lab, ["a"], "");
     let client = App::start(a, "client", "client", "").container;
     let logs = a.container("logs");
-    let listener = logs.netns().enter(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
+    let listener = logs.netns().enter(|| TcpListener::bind(("0.0.0.0", SYSLOG))).unwrap();
     let address = logs.join("shop", "logs", "web").address;
 
-    let mut shipper = client.netns().enter(|| TcpStream::connect((address, PORT))).unwrap();
+    let mut shipper = client.netns().enter(|| TcpStream::connect((address, SYSLOG))).unwrap();
     let mut collector = listener.accept().unwrap().0;
     for _ in 0..3 {
         shipper.write_all(b"line").unwrap();
@@ -343,6 +344,39 @@ fn only_a_drain_with_options_waits_for_a_server_that_never_answers() {
     assert!(plain.ok().stderr.contains("still has 1 open connection"), "{plain:?}");
     let patient = warren(a, "drain --timeout 6 logs");
     assert!(patient.ok().stderr.contains("has not answered 1 connection"), "{patient:?}");
+}
+
+#[test]
+fn a_drain_waits_for_a_long_upload_and_for_its_answer() {
+    let lab = Lab::new("deploys-upload");
+    let [a] = &region(&lab, ["a"], "");
+    let client = App::start(a, "client", "client", "").container;
+    let files = a.container("files");
+    let listener = files.netns().enter(|| TcpListener::bind(("0.0.0.0", PORT))).unwrap();
+    let address = files.join("shop", "files", "web").address;
+
+    for upload_s in [18, 4] {
+        let mut uploader = client.netns().enter(|| TcpStream::connect((address, PORT))).unwrap();
+        let mut server = listener.accept().unwrap().0;
+        uploader.write_all(b"POST").unwrap();
+        server.read_exact(&mut [0; 4]).unwrap();
+
+        std::thread::scope(|scope| {
+            let drain = scope.spawn(|| warren(a, "drain files"));
+            for second in 0..18 {
+                if second < upload_s {
+                    uploader.write_all(&[0; 50_000]).unwrap();
+                    server.read_exact(&mut [0; 50_000]).unwrap();
+                }
+                pause(seconds(1));
+                assert!(!drain.is_finished(), "the drain has ended after {second} s");
+            }
+
+            server.write_all(b"done").unwrap();
+            assert!(!drain.join().unwrap().ok().stderr.contains("has not answered"));
+        });
+        warren(a, "drain --off files").ok();
+    }
 }
 
 #[test]

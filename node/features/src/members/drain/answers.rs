@@ -12,8 +12,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{Drain, INTERVAL};
 
-/// How long a drain without options waits for a connection on which only the client sends.
-const ONE_WAY_TIME: Duration = Duration::from_secs(5);
+/// How long a drain without options waits for a stream of logs.
+const LOG_STREAM_TIME: Duration = Duration::from_secs(5);
+/// The ports of syslog, Graphite and Fluentd, which do not answer. On its socket, a stream of logs looks like an upload.
+const LOG_PORTS: [u16; 6] = [514, 601, 1514, 2003, 5140, 24_224];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientConnection {
@@ -30,7 +32,7 @@ impl OpenConnections {
     fn update(
         &mut self,
         current: Vec<ServedConnection>,
-        awaits_one_way: bool,
+        awaits_log_streams: bool,
     ) -> &BTreeMap<ClientConnection, bool> {
         let mut open = BTreeMap::new();
         for connection in current {
@@ -40,7 +42,8 @@ impl OpenConnections {
                 None => Some(true),
             };
             if let Some(was_unanswered) = was_unanswered {
-                let is_awaited = awaits_one_way || !connection.is_one_way;
+                let is_log_stream = connection.is_one_way && LOG_PORTS.contains(&connection.port);
+                let is_awaited = awaits_log_streams || !is_log_stream;
                 open.insert(key, was_unanswered && connection.is_unanswered && is_awaited);
             }
         }
@@ -59,9 +62,10 @@ pub(super) async fn wait<K: Kernel>(drain: &Drain<'_, K>, entry: &Entry) -> Opti
     let mut connections = OpenConnections::default();
     loop {
         sleep(INTERVAL).await;
-        let awaits_one_way = drain.options.awaits_uploads || drain.started.elapsed() < ONE_WAY_TIME;
+        let awaits_log_streams =
+            drain.options.awaits_log_streams || drain.started.elapsed() < LOG_STREAM_TIME;
         let open = match drain.kernel.served_connections(&entry.netns).await {
-            Ok(current) => connections.update(current, awaits_one_way),
+            Ok(current) => connections.update(current, awaits_log_streams),
             Err(_) if !drain.kernel.netns_exists(&entry.netns, entry.inode).await => return None,
             Err(error) => return Some(format!("{container} may still be answering requests: {error}")),
         };
