@@ -9,6 +9,7 @@ use node_state::host::model::{Entry, Forward, PortAddress};
 
 use super::description::{ContainerDescription, ExposedPort, LABEL_BYTES_MAX, label_bytes};
 use super::local::{LocalContainer, NamespaceOwner};
+use super::traefik::settings::ProxySettings;
 
 /// The errors quote no label, because it may hold a password.
 pub fn check_labels(forward: &Forward) -> Result<(), Error> {
@@ -48,6 +49,6 @@ pub(crate) fn describe(entry: &Entry, forward: &Forward) -> Option<Arc<LocalCont
         inode: entry.inode,
         description: Arc::new(description),
         unshared_labels: Vec::new(),
-        referred_labels: BTreeSet::new(),
+        proxy_settings: ProxySettings::default(),
     }))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gossip::id::HostId;
 use node_agent::AgentState;
 use node_state::config::CatalogSettings;
-use node_state::finding::{Finding, Impact};
+use node_state::finding::{Finding, Impact, Severity};
 use node_state::host::projection::Readiness;
 use node_state::text::some_names;
 
@@ -15,6 +15,7 @@ use super::readers::{members_of, reading_hosts};
 use super::shared::Catalog;
 use super::sources::SourceFault;
 use super::traefik::conflicts;
+use super::traefik::constraints::Constraint;
 
 /// Why something is not listed, for people.
 pub(super) struct ListingAdvice {
@@ -120,14 +121,60 @@ pub(super) fn all(catalog: &Catalog, state: &AgentState) -> Vec<Finding> {
 fn of_proxy(catalog: &Catalog, state: &AgentState, listing: &Listing, cookie: u64) -> Vec<Finding> {
     let networks = members_of(&state.journal, cookie).map(|entry| entry.network).collect();
     let containers: Vec<_> = listing.visible(&networks).collect();
-    let mut findings = conflicts::findings(containers.iter().map(ListedContainer::for_traefik).collect());
-
     let inode = members_of(&state.journal, cookie).next().map(|entry| entry.inode);
+
+    let mut findings = Vec::new();
+    let mut constraint = None;
     for proxy in
         catalog.local.containers.borrow().values().flatten().filter(|local| Some(local.inode) == inode)
     {
-        for key in &proxy.referred_labels {
+        for key in &proxy.proxy_settings.referred_labels {
             findings.extend(unshared_label(&proxy.description.name, key, listing, &containers));
+        }
+        if let Some(text) = &proxy.proxy_settings.constraints {
+            constraint = Constraint::parse(text);
+        }
+    }
+
+    if let Some(constraint) = constraint {
+        findings.extend(conflicts_among(&containers, |container| constraint.admits(&container.labels())));
+    } else {
+        let mut other_readers =
+            BTreeSet::from_iter(networks.iter().flat_map(|network| reading_hosts(&state.view, *network)));
+        other_readers.remove(&state.here.host);
+        findings.extend(conflicts_with_unknown_constraints(&containers, &other_readers));
+    }
+    findings
+}
+
+fn conflicts_among(
+    containers: &[ListedContainer],
+    is_used: impl Fn(&ListedContainer) -> bool,
+) -> Vec<Finding> {
+    let used = containers.iter().filter(|container| is_used(container));
+    conflicts::findings(used.map(ListedContainer::for_traefik).collect())
+}
+
+/// The proxy may leave the containers of `other_readers` to the proxies on those hosts, so conflicts with them are only warnings.
+fn conflicts_with_unknown_constraints(
+    containers: &[ListedContainer],
+    other_readers: &BTreeSet<&HostId>,
+) -> Vec<Finding> {
+    let certain = conflicts_among(containers, |container| !other_readers.contains(&container.host));
+    if other_readers.is_empty() {
+        return certain;
+    }
+
+    let mut findings = conflicts_among(containers, |_| true);
+    for finding in &mut findings {
+        if finding.severity == Severity::Problem
+            && certain.iter().all(|other| other.subject != finding.subject)
+        {
+            let what = format!(
+                "warren cannot read the proxy's constraints. Unless they exclude one of these containers, {}",
+                finding.what
+            );
+            *finding = Finding::warning("catalog-conflict-possible", &finding.subject, what, &finding.fix);
         }
     }
     findings

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::description::{ContainerDescription, MemberDescription};
+use super::traefik::settings::ProxySettings;
 
 /// The size at which an answer ends, in bytes. It has to pass a slow line within the timeout.
 const ANSWER_BYTES: usize = 128 * 1024;
@@ -73,8 +74,7 @@ pub struct LocalContainer {
     pub description: Arc<ContainerDescription>,
     /// The keys of the labels that the settings do not share.
     pub unshared_labels: Vec<String>,
-    /// If it is a proxy, the keys of the labels by which it chooses or names containers.
-    pub referred_labels: BTreeSet<String>,
+    pub proxy_settings: ProxySettings,
 }
 
 /// What shows that a container still has its network namespace.

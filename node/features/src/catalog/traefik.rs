@@ -2,5 +2,6 @@
 
 pub(super) mod config;
 pub(super) mod conflicts;
-pub mod constraints;
+pub(super) mod constraints;
 pub(super) mod separation;
+pub mod settings;

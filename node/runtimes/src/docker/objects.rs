@@ -1,10 +1,10 @@
 //! Networks and containers as Docker's API describes them, without the fields that warren does not use. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use node_features::catalog::traefik::constraints::referred_labels;
+use node_features::catalog::traefik::settings::ProxySettings;
 use node_state::host::model::RuntimeLabels;
 use node_state::text::shell_word;
 use serde::de::IgnoredAny;
@@ -138,20 +138,19 @@ pub struct Container {
     network_settings: ContainerNetworks,
     #[serde(default, deserialize_with = "or_default")]
     mounts: Vec<ContainerMount>,
-    #[serde(default, rename = "Args", deserialize_with = "only_referred_labels")]
-    labels_in_arguments: BTreeSet<String>,
+    #[serde(default, rename = "Args", deserialize_with = "only_proxy_settings")]
+    settings_in_arguments: ProxySettings,
 }
 
-/// Commands and environments hold secrets, so nothing else of them is kept.
-fn only_referred_labels<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeSet<String>, D::Error> {
+fn only_proxy_settings<'de, D: serde::Deserializer<'de>>(from: D) -> Result<ProxySettings, D::Error> {
     let texts: Vec<String> = or_default(from)?;
-    Ok(referred_labels(&texts))
+    Ok(ProxySettings::read(&texts))
 }
 
 impl Container {
-    /// If it is a proxy, the keys of the labels that its command or environment refers to.
-    pub fn referred_labels(&self) -> BTreeSet<String> {
-        &self.labels_in_arguments | &self.config.labels_in_environment
+    /// How it chooses containers, if it is a proxy.
+    pub fn proxy_settings(&self) -> ProxySettings {
+        self.settings_in_arguments.with_environment(&self.config.settings_in_environment)
     }
 
     /// Its name, as people write it.
@@ -311,8 +310,8 @@ impl EndpointSettings {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerConfig {
     stop_signal: Value,
-    #[serde(rename = "Env", deserialize_with = "only_referred_labels")]
-    labels_in_environment: BTreeSet<String>,
+    #[serde(rename = "Env", deserialize_with = "only_proxy_settings")]
+    settings_in_environment: ProxySettings,
     #[serde(deserialize_with = "or_default")]
     exposed_ports: BTreeMap<String, IgnoredAny>,
     /// Its labels. A container's include those of its image.

@@ -50,7 +50,7 @@ impl LabelSharing<'_> {
             inode,
             description: Arc::new(description),
             unshared_labels,
-            referred_labels: container.referred_labels(),
+            proxy_settings: container.proxy_settings(),
         }
     }
 

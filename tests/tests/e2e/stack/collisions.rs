@@ -2,9 +2,10 @@
 
 use serde_json::{Value, json};
 use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
-use tests::{Lab, eventually, seconds, want};
+use tests::programs::catalog::{Traefik, socket};
+use tests::{Lab, Netns, eventually, seconds, want};
 
-use super::two_stacks::{LOGINS, SiteRequest, TwoStacks, USERS, label_carrier, web_service};
+use super::two_stacks::{LOGINS, SiteRequest, TwoStacks, USERS, label_carrier, run_proxy, web_service};
 
 /// A service that answers `name` for a domain. The keys of `labels` lack their `traefik.http.`.
 fn site(name: &str, router: &str, domain: &str, labels: &[&str]) -> Value {
@@ -16,9 +17,14 @@ fn site(name: &str, router: &str, domain: &str, labels: &[&str]) -> Value {
 /// Each request has the password of the user `a`.
 #[track_caller]
 fn reaches(stacks: &TwoStacks, domain: &str, containers: &[&str]) {
+    proxy_reaches(&stacks.proxy, domain, containers);
+}
+
+#[track_caller]
+fn proxy_reaches(proxy: &Netns, domain: &str, containers: &[&str]) {
     let request = SiteRequest { login: LOGINS[1], ..SiteRequest::to(domain) };
     eventually(seconds(15), &format!("{domain} reaches {containers:?}"), || {
-        let answers = request.answers(&stacks.proxy);
+        let answers = request.answers(proxy);
         want(answers == containers.iter().map(|name| format!("200 {name}")).collect(), answers)
     });
 }
@@ -153,4 +159,32 @@ fn apps_without_routers_of_their_own_stay_apart_and_can_be_drained() {
     reaches(stacks, "a", &["a", "b"]);
     b.shell("warren drain --host").ok();
     reaches(stacks, "a", &["a"]);
+}
+
+#[test]
+fn a_traefik_on_each_host_may_use_the_other_ones_names() {
+    let lab = Lab::new("constrained");
+    let stacks = &TwoStacks::start(&lab, "traefik", |_| ());
+    let [a, b] = &stacks.hosts;
+    a.shell("docker rm -f proxy").ok();
+    for (place, name) in ["a", "b"].into_iter().enumerate() {
+        stacks.deploy(place, "docker", &json!({ "admin": site(name, "admin", name, &[]) }));
+    }
+
+    let only_a = "--providers.docker.constraints=Label(`warren.host`,`a`)";
+    let proxy = run_proxy(a, &stacks.dockers[0], "traefik", only_a);
+    proxy_reaches(&proxy, "a", &["a"]);
+    a.shell("warren status --check").ok();
+
+    // Docker does not know this Traefik's options, as if they were in a file.
+    let hidden = b.bare_container("hidden");
+    hidden.join("shop", "hidden", "web");
+    let _traefik = Traefik::start_with("traefik", hidden.netns(), &socket(b), &only_a.replace("`a`", "`b`"));
+    proxy_reaches(hidden.netns(), "b", &["b"]);
+    wait_for_finding(b, ("catalog-conflict-possible", "Give the router another name"), seconds(15));
+    b.shell("warren status --check").ok();
+
+    stacks.deploy(1, "docker", &json!({ "admin": site("b", "admin-b", "b", &[]) }));
+    proxy_reaches(hidden.netns(), "b", &["b"]);
+    wait_for_no_finding(b, "catalog-conflict-possible", seconds(15));
 }

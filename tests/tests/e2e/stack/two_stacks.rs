@@ -93,6 +93,26 @@ pub fn label_carrier(middleware: &str, users: &str) -> Value {
     service
 }
 
+/// Starts a Traefik on the catalog, in the container `proxy`.
+#[track_caller]
+pub fn run_proxy(host: &Host, docker: &Docker, program: &str, options: &str) -> Netns {
+    let line = format!(
+        "run -d --name proxy --network shop --expose 80 -v /lib:/lib:ro -v /lib64:/lib64:ro -v {}:/traefik:ro -v {}:/catalog:ro \
+         -l traefik.enable=true -l traefik.http.middlewares.guard.basicauth.users={} {IMAGE} /traefik {options} \
+         --entrypoints.web.address=:80 --global.checknewversion=false --providers.docker.exposedbydefault=false \
+         --providers.docker.endpoint=unix:///catalog/docker.sock",
+        stack_program(program).display(),
+        socket(host).with_file_name("").display(),
+        USERS[0]
+    );
+    docker.run(&words(&line)).ok();
+    eventually(seconds(60), "Traefik reads the catalog", || {
+        let report = host.shell("warren catalog proxy");
+        want(report.code == 0, (report, docker.run(&["logs", "proxy"])))
+    });
+    docker.container("proxy")
+}
+
 impl TwoStacks {
     pub fn start(lab: &Lab, program: &str, prepare: impl Fn(&Host)) -> TwoStacks {
         let hosts = ["a", "b"].map(|name| lab.host(name));
@@ -111,21 +131,8 @@ impl TwoStacks {
             ControlProxy { _traefik: traefik, container }
         });
 
-        let line = format!(
-            "run -d --name proxy --network shop --expose 80 -v /lib:/lib:ro -v /lib64:/lib64:ro -v {}:/traefik:ro -v {}:/catalog:ro \
-             -l traefik.enable=true -l traefik.http.middlewares.guard.basicauth.users={} {IMAGE} /traefik {OPTIONS} \
-             --entrypoints.web.address=:80 --global.checknewversion=false --providers.docker.exposedbydefault=false \
-             --providers.docker.endpoint=unix:///catalog/docker.sock",
-            stack_program(program).display(),
-            socket(&hosts[0]).with_file_name("").display(),
-            USERS[0]
-        );
-        dockers[0].run(&words(&line)).ok();
-        eventually(seconds(60), "Traefik reads the catalog", || {
-            let report = hosts[0].shell("warren catalog proxy");
-            want(report.code == 0, (report, dockers[0].run(&["logs", "proxy"])))
-        });
-        TwoStacks { proxy: dockers[0].container("proxy"), controls, dockers, hosts }
+        let proxy = run_proxy(&hosts[0], &dockers[0], program, OPTIONS);
+        TwoStacks { proxy, controls, dockers, hosts }
     }
 
     /// Makes a host run these services of a project.
