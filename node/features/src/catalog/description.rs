@@ -29,6 +29,9 @@ pub struct ContainerDescription {
     pub ports: BTreeSet<ExposedPort>,
     /// None if it has no health check.
     pub health: Option<HealthStatus>,
+    /// Whether the label `warren.app` names its app. Agents before 0.9.0 do not tell.
+    #[serde(default)]
+    pub has_app_label: bool,
     /// Why it must not be listed.
     pub withheld: Option<Withholding>,
 }

@@ -295,6 +295,7 @@ impl ListedContainer {
         TraefikContainer {
             host: &self.host,
             app: self.app,
+            networks: self.endpoints.iter().map(|endpoint| endpoint.key.network).collect(),
             description,
             config: TraefikConfig::of(description),
         }

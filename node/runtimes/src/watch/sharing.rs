@@ -40,6 +40,7 @@ impl LabelSharing<'_> {
             labels: shared.unwrap_or_default(),
             ports: ports(container),
             health: health(container),
+            has_app_label: self.own.contains_key("warren.app"),
         };
 
         let unshared =

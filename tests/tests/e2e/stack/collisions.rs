@@ -188,3 +188,24 @@ fn a_traefik_on_each_host_may_use_the_other_ones_names() {
     proxy_reaches(hidden.netns(), "b", &["b"]);
     wait_for_no_finding(b, "catalog-conflict-possible", seconds(15));
 }
+
+#[test]
+fn replicas_with_an_app_label_need_only_one_router() {
+    let lab = Lab::new("one-router");
+    let stacks = &TwoStacks::start(&lab, "traefik", |_| ());
+    let mut labels = vec![
+        "warren.app=files".to_owned(),
+        "traefik.http.services.web.loadbalancer.server.port=80".to_owned(),
+    ];
+    stacks.deploy(1, "home", &json!({ "second": web_service("b", 80, &labels) }));
+    labels.push("traefik.http.routers.files.rule=Host(`files`)".to_owned());
+    stacks.deploy(0, "docker", &json!({ "first": web_service("a", 80, &labels) }));
+
+    reaches(stacks, "files", &["a", "b"]);
+    for code in ["catalog-replica-unrouted", "catalog-conflict"] {
+        wait_for_no_finding(&stacks.hosts[0], code, seconds(1));
+    }
+
+    // The router that Traefik adds to the second must not lead past the middlewares of the first.
+    reaches(stacks, "second-home", &["b"]);
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use gossip::id::{AppId, HostId};
+use gossip::id::{AppId, HostId, NetworkId};
 
 use crate::catalog::description::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerDescription};
 
@@ -36,6 +36,7 @@ pub(in crate::catalog) struct TraefikConfig<'a> {
 pub(in crate::catalog) struct TraefikContainer<'a> {
     pub(in crate::catalog) host: &'a HostId,
     pub(in crate::catalog) app: AppId,
+    pub(in crate::catalog) networks: Vec<NetworkId>,
     pub(in crate::catalog) description: &'a ContainerDescription,
     pub(in crate::catalog) config: TraefikConfig<'a>,
 }
@@ -156,6 +157,14 @@ impl<'a> TraefikConfig<'a> {
 }
 
 impl TraefikContainer<'_> {
+    /// Whether their user has made them one app. Equal names of containers or Compose services may be chance.
+    pub(super) fn is_declared_replica_of(&self, other: &TraefikContainer<'_>) -> bool {
+        self.app == other.app
+            && self.description.has_app_label
+            && other.description.has_app_label
+            && self.networks.iter().any(|network| other.networks.contains(network))
+    }
+
     pub(super) fn is_same_app(&self, other: &TraefikContainer<'_>) -> bool {
         self.app == other.app
             && self.description.labels.get(COMPOSE_PROJECT) == other.description.labels.get(COMPOSE_PROJECT)

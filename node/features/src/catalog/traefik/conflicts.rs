@@ -120,7 +120,8 @@ fn services(containers: &[TraefikContainer<'_>]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, claims) in &by_name {
         if let Some(both) = find_rivals(claims, |one, other| {
-            one.value.is_shared_with(&other.value) && one.value.options != other.value.options
+            (one.value.is_shared_with(&other.value) || are_replicas_with_one_router(one, other))
+                && one.value.options != other.value.options
         }) {
             findings.push(contradiction("service", name, &both));
         } else if let Some(both) = find_rivals(claims, are_different_apps) {
@@ -147,11 +148,21 @@ fn are_different_apps(one: &LabelClaim<'_, ServiceUse>, other: &LabelClaim<'_, S
     let is_compose =
         [one, other].iter().all(|claim| claim.container.description.labels.contains_key(COMPOSE_PROJECT));
     let is_meant = one.value.is_shared_with(&other.value) && !(is_compose && one.value.routes.is_empty());
-    !is_meant && !one.container.is_same_app(other.container)
+    !is_meant
+        && !one.container.is_same_app(other.container)
+        && !one.container.is_declared_replica_of(other.container)
 }
 
 fn is_one_unrouted(one: &LabelClaim<'_, ServiceUse>, other: &LabelClaim<'_, ServiceUse>) -> bool {
-    one.value.routes.is_empty() != other.value.routes.is_empty()
+    one.value.routes.is_empty() != other.value.routes.is_empty() && !are_replicas_with_one_router(one, other)
+}
+
+fn are_replicas_with_one_router(
+    one: &LabelClaim<'_, ServiceUse>,
+    other: &LabelClaim<'_, ServiceUse>,
+) -> bool {
+    one.container.config.declares_router() != other.container.config.declares_router()
+        && one.container.is_declared_replica_of(other.container)
 }
 
 fn middlewares(containers: &[TraefikContainer<'_>]) -> Vec<Finding> {

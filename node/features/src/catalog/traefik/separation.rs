@@ -94,7 +94,7 @@ fn services<'a>(containers: &'a [TraefikContainer<'_>]) -> BTreeMap<ObjectName, 
     services
 }
 
-/// The servers on the hosts that have one of these routers. An app without routers of its own counts with its
+/// The servers on the hosts that have one of these routers. A server without routers of its own counts with its
 /// replicas, except on hosts that have another router for them.
 fn meant_servers(
     containers: &[TraefikContainer<'_>],
@@ -103,7 +103,7 @@ fn meant_servers(
 ) -> Vec<usize> {
     let hosts: BTreeSet<_> = routers.iter().map(|router| containers[router.position].host).collect();
     let mut near: Vec<_> = service.servers.iter().map(|position| &containers[*position]).collect();
-    near.retain(|server| hosts.contains(server.host) && !server.config.declares_router());
+    near.retain(|server| hosts.contains(server.host));
 
     let mut meant = Vec::new();
     for position in &service.servers {
@@ -111,12 +111,17 @@ fn meant_servers(
         if hosts.contains(server.host)
             || (!service.routing_hosts.contains(server.host)
                 && !server.config.declares_router()
-                && near.iter().any(|other| other.is_same_app(server)))
+                && near.iter().any(|other| shares_requests(other, server)))
         {
             meant.push(*position);
         }
     }
     meant
+}
+
+/// Whether a server without routers gets a share of the requests for `routed`.
+fn shares_requests(routed: &TraefikContainer<'_>, server: &TraefikContainer<'_>) -> bool {
+    routed.is_declared_replica_of(server) || (!routed.config.declares_router() && routed.is_same_app(server))
 }
 
 fn add_copy(
