@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The label with a container's Compose project.
 pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+/// The label that is `True` for containers of `docker compose run`.
+pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The most that the keys and values of a container's shared labels may take, in bytes.
 pub const LABEL_BYTES_MAX: usize = 16 * 1024;
 /// How many ports of a container are listed. A range can expose thousands, and proxies take the lowest.

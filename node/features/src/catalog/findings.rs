@@ -9,7 +9,7 @@ use node_state::finding::{Finding, Impact, Severity};
 use node_state::host::projection::Readiness;
 use node_state::text::some_names;
 
-use super::description::{COMPOSE_PROJECT, COMPOSE_SERVICE};
+use super::description::{COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::listing::{ListedContainer, Listing, Omission};
 use super::readers::{members_of, reading_hosts};
 use super::shared::Catalog;
@@ -204,6 +204,7 @@ fn unshared_label(
 
     let mut labels =
         listing.shared_labels.get(first).cloned().unwrap_or_else(|| CatalogSettings::default().labels);
+    labels.retain(|label| label != COMPOSE_ONE_OFF);
     labels.push(key.to_owned());
     let what = format!(
         "the proxy {proxy} depends on the label {key}, but does not get it from {}, so it may publish containers that it should skip",

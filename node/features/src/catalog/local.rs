@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::description::{ContainerDescription, MemberDescription};
+use super::description::{COMPOSE_ONE_OFF, ContainerDescription, MemberDescription};
 use super::traefik::settings::ProxySettings;
 
 /// The size at which an answer ends, in bytes. It has to pass a slow line within the timeout.
@@ -48,7 +48,7 @@ pub(super) struct Descriptions {
     pub(super) has_more: bool,
     /// Whether the asking host is limited, and not named in the settings.
     pub(super) is_refused: bool,
-    /// The setting `catalog.labels`. None from an agent of 0.7.0.
+    /// The setting `catalog.labels`, and the label of one-offs, which older agents do not always share. None from an agent of 0.7.0.
     pub(super) shared_labels: Option<Vec<String>>,
 }
 
@@ -143,8 +143,9 @@ impl LocalCatalog {
         }
 
         let journal = self.handle.state.borrow().journal.clone();
-        let mut answer =
-            Descriptions { shared_labels: Some(self.settings.labels.clone()), ..Descriptions::default() };
+        let mut shared_labels = self.settings.labels.clone();
+        shared_labels.push(COMPOSE_ONE_OFF.to_owned());
+        let mut answer = Descriptions { shared_labels: Some(shared_labels), ..Descriptions::default() };
         let mut bytes = 0;
         for (member, containers) in self.by_member(&journal) {
             let Some(known_digest) = request.0.get(&member) else { continue };

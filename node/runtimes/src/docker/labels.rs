@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gossip::id::{AppId, IdOrName, Name};
 use gossip::record::Discovery;
-use node_features::catalog::description::{COMPOSE_PROJECT, COMPOSE_SERVICE};
+use node_features::catalog::description::{COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE};
 use node_features::members::attach::{Balance, MemberSpec, app_of_container};
 use node_state::error::Error;
 use node_state::host::model::RuntimeLabels;
@@ -13,9 +13,6 @@ use crate::spelling;
 
 /// The label with a container's replica number in its Compose service.
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
-
-/// The label that is `True` for containers of `docker compose run`.
-const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// The label that Compose gives to its containers, but not to the images that it builds.
 const COMPOSE_HASH: &str = "com.docker.compose.config-hash";

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use blake2::{Blake2s256, Digest as _};
 use node_features::catalog::description::{
-    COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerDescription, ExposedPort, HealthStatus, LABEL_BYTES_MAX,
-    PORTS_MAX, Withholding, label_bytes,
+    COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerDescription, ExposedPort, HealthStatus,
+    LABEL_BYTES_MAX, PORTS_MAX, Withholding, label_bytes,
 };
 use node_features::catalog::{LocalContainer, NamespaceOwner};
 use node_state::config::CatalogSettings;
@@ -58,8 +58,8 @@ impl LabelSharing<'_> {
     fn shared_labels(&self, all: &RuntimeLabels) -> Result<RuntimeLabels, Withholding> {
         let mut shared = RuntimeLabels::new();
         for (key, value) in all {
-            let is_wanted =
-                self.settings.shares(key) || [COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key.as_str());
+            let is_wanted = self.settings.shares(key)
+                || [COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key.as_str());
             if !is_wanted {
                 continue;
             }

@@ -209,3 +209,29 @@ fn replicas_with_an_app_label_need_only_one_router() {
     // The router that Traefik adds to the second must not lead past the middlewares of the first.
     reaches(stacks, "second-home", &["b"]);
 }
+
+#[test]
+fn a_constraint_keeps_requests_from_compose_run() {
+    let lab = Lab::new("one-off");
+    let stacks = &TwoStacks::start(&lab, "traefik", |_| ());
+    let a = &stacks.hosts[0];
+    a.shell("docker rm -f proxy").ok();
+    stacks.deploy(1, "docker", &json!({ "blog": site("$${JOB:-server}", "blog", "blog", &[]) }));
+    stacks.compose(1, "run -d -e JOB=job blog");
+    let plain = run_proxy(a, &stacks.dockers[0], "traefik", "--log.level=error");
+    proxy_reaches(&plain, "blog", &["server", "job"]);
+
+    for constraint in
+        ["!Label(`com.docker.compose.oneoff`,`True`)", "Label(`com.docker.compose.oneoff`,`False`)"]
+    {
+        a.shell("docker rm -f proxy").ok();
+        let proxy = run_proxy(
+            a,
+            &stacks.dockers[0],
+            "traefik",
+            &format!("--providers.docker.constraints={constraint}"),
+        );
+        proxy_reaches(&proxy, "blog", &["server"]);
+        a.shell("warren status --check").ok();
+    }
+}
