@@ -12,7 +12,9 @@ use super::listing::ListedContainer;
 
 pub(super) const CONTAINER_FILTERS: &[&str] = &["health", "id", "label", "name", "network", "status"];
 pub(super) const NETWORK_FILTERS: &[&str] = &["driver", "id", "name", "scope"];
-pub(super) const EVENT_FILTERS: &[&str] = &["container", "event", "label", "scope", "type"];
+/// Filters for the events of other objects. Docker compares them with the id and the name of a container too.
+const OBJECT_FILTERS: &[&str] =
+    &["config", "daemon", "network", "node", "plugin", "secret", "service", "volume"];
 
 /// Docker's documentation shows lists, and its client sends sets.
 #[derive(Deserialize)]
@@ -27,7 +29,7 @@ enum FilterValues {
 pub(super) struct DockerFilters(BTreeMap<String, Vec<String>>);
 
 impl DockerFilters {
-    pub(super) fn parse(text: &str, known: &[&str]) -> Result<DockerFilters, Error> {
+    fn read(text: &str) -> Result<DockerFilters, Error> {
         let mut filters = DockerFilters::default();
         if text.is_empty() {
             return Ok(filters);
@@ -37,17 +39,33 @@ impl DockerFilters {
             Error::invalid(r#"invalid filter: expected JSON such as {"label":["traefik.enable=true"]}"#)
         })?;
         for (name, values) in parsed {
-            if !known.contains(&name.as_str()) {
-                return Err(Error::invalid(format!(
-                    "invalid filter '{name}': warren's catalog has {}",
-                    known.join(", ")
-                )));
-            }
             let values = match values {
                 FilterValues::List(list) => list,
                 FilterValues::Set(set) => set.into_keys().collect(),
             };
             filters.0.insert(name, values);
+        }
+        Ok(filters)
+    }
+
+    /// The filters of `/events`, where Docker ignores unknown ones.
+    pub(super) fn parse_for_events(text: &str) -> Result<DockerFilters, Error> {
+        let filters = DockerFilters::read(text)?;
+        if !filters.values("image").is_empty() {
+            return Err(Error::invalid("invalid filter 'image': warren's catalog knows no images")
+                .hint("filter by label"));
+        }
+        Ok(filters)
+    }
+
+    /// The filters of a list, where Docker refuses unknown ones.
+    pub(super) fn parse(text: &str, known: &[&str]) -> Result<DockerFilters, Error> {
+        let filters = DockerFilters::read(text)?;
+        if let Some(name) = filters.0.keys().find(|name| !known.contains(&name.as_str())) {
+            return Err(Error::invalid(format!(
+                "invalid filter '{name}': warren's catalog has {}",
+                known.join(", ")
+            )));
         }
 
         if let Some(pattern) =
@@ -92,7 +110,14 @@ impl DockerFilters {
 
     pub(super) fn match_event(&self, action: &str, container: &ListedContainer) -> bool {
         let description = &container.description;
-        self.match_container(container)
+        let passes_object_filters = OBJECT_FILTERS.iter().all(|filter| {
+            self.passes(filter, |start| {
+                description.name.starts_with(start) || description.id.starts_with(start)
+            })
+        });
+
+        passes_object_filters
+            && self.values("label").iter().all(|label| has_label(container, label))
             && self.passes("type", |kind| kind == "container")
             && self.passes("scope", |scope| scope == "local")
             && self.passes("event", |event| action == event || action.split(':').next() == Some(event))

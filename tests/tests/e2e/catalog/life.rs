@@ -1,14 +1,15 @@
 //! The catalog while containers, agents and hosts come and go.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
 use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::programs::catalog::{CatalogClient, socket};
 use tests::workloads::load::Backend;
-use tests::{Lab, eventually, seconds, want};
+use tests::{Lab, eventually, patience, seconds, want};
 
 use super::{reader, serve};
 use crate::runtimes::shop::Shop;
@@ -77,6 +78,38 @@ fn each_change_of_a_container_is_an_event() {
     wait_for_event(&mut events, "die", "slow");
     shop.host.restart_agent();
     wait_for_event(&mut events, "start", "slow");
+}
+
+#[test]
+fn containers_that_start_during_a_break_have_an_event_each_as_in_docker() {
+    const REQUEST: &str =
+        "GET /events?filters=%7B%22colour%22:%5B%22red%22%5D,%22name%22:%5B%22nobody%22%5D%7D";
+    let lab = Lab::new("catalog-break");
+    let shop = Shop::start(&lab, &[]);
+    let ours = reader(&shop).send(REQUEST);
+    let mut dockers = UnixStream::connect(shop.docker.socket()).unwrap();
+    dockers.set_read_timeout(Some(patience(seconds(20)))).unwrap();
+    write!(dockers, "{REQUEST} HTTP/1.0\r\n\r\n").unwrap();
+    wait_until_reader_is_known(&shop);
+
+    let names = BTreeSet::from(["c1", "c2", "c3", "c4", "c5", "c6"]);
+    shop.host.cut();
+    for name in &names {
+        serve(&shop.docker, name, "--network shop");
+    }
+    shop.host.heal();
+
+    for stream in [dockers, ours] {
+        let mut missing = names.clone();
+        let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+        while !missing.is_empty() {
+            let line = lines.next().unwrap_or_else(|| panic!("no start of {missing:?}"));
+            let event: Value = serde_json::from_str(&line).unwrap_or_default();
+            if event["Action"] == "start" {
+                missing.remove(event["Actor"]["Attributes"]["name"].as_str().unwrap());
+            }
+        }
+    }
 }
 
 #[test]

@@ -1,7 +1,6 @@
-//! Tells a reader when its list has changed. A proxy reads all containers after each event, so changes that come together
-//! share one event.
+//! Tells a reader about each container that has changed in its list.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use futures::{Stream, stream};
@@ -23,6 +22,8 @@ pub(super) struct EventFeed {
     listings: watch::Receiver<Arc<Listing>>,
     /// Empty at first, so that there is an event at once: something may have changed since the reader's last list.
     seen: SeenListing,
+    /// The changes up to `seen` that the reader has not got yet.
+    unsent: VecDeque<ContainerChange>,
     _stream: OpenStream,
 }
 
@@ -48,12 +49,26 @@ impl EventFeed {
             states: catalog.handle.state.clone(),
             listings: catalog.listing.subscribe(),
             seen: SeenListing::default(),
+            unsent: VecDeque::new(),
             _stream: stream,
         }
     }
 
     pub(super) fn into_lines(self) -> impl Stream<Item = String> {
         stream::unfold(self, |mut feed| async move { Some((feed.next_line().await?, feed)) })
+    }
+
+    fn queue_changes(&mut self, networks: BTreeSet<NetworkId>) {
+        let current = SeenListing { listing: self.listings.borrow_and_update().clone(), networks };
+        let mut changes = current.changes_since(&self.seen);
+        changes.retain(|change| self.filters.match_event(&change.action, &change.container));
+
+        // At the start of a stream, one event is enough to make a proxy read all containers.
+        if self.seen.networks.is_empty() {
+            changes.truncate(1);
+        }
+        self.unsent = changes.into();
+        self.seen = current;
     }
 
     /// None once the reader is in no network.
@@ -65,12 +80,10 @@ impl EventFeed {
                 return None;
             }
 
-            let current = SeenListing { listing: self.listings.borrow_and_update().clone(), networks };
-            let changes = current.changes_since(&self.seen);
-            self.seen = current;
-            if let Some(change) =
-                changes.into_iter().find(|change| self.filters.match_event(&change.action, &change.container))
-            {
+            if self.unsent.is_empty() {
+                self.queue_changes(networks);
+            }
+            if let Some(change) = self.unsent.pop_front() {
                 return Some(format!(
                     "{}\n",
                     documents::event(&change.action, &change.container, gossip::unix_ns())

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use super::events::EventFeed;
 use crate::catalog::documents::{self, API_VERSION};
-use crate::catalog::filters::{CONTAINER_FILTERS, DockerFilters, EVENT_FILTERS, NETWORK_FILTERS};
+use crate::catalog::filters::{CONTAINER_FILTERS, DockerFilters, NETWORK_FILTERS};
 use crate::catalog::listing::{ListedContainer, Listing};
 use crate::catalog::readers::{ServedList, members_of};
 use crate::catalog::shared::Catalog;
@@ -172,7 +172,7 @@ impl CatalogSession {
     }
 
     async fn follow_events(&self, query: &DockerQuery) -> Result<Response, Error> {
-        let filters = DockerFilters::parse(&query.filters, EVENT_FILTERS)?;
+        let filters = DockerFilters::parse_for_events(&query.filters)?;
         if !query.until.is_empty() {
             return Err(Error::invalid("warren's catalog keeps no past events").hint("omit `until`"));
         }
