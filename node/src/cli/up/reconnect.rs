@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use node_api::NetworkDetail;
 use node_api::client::{Client, block_on};
+use node_api::{NetworkDetail, Status};
 use node_features::certificates;
 use node_runtimes::disconnections::{Disconnection, region_cas};
 use node_runtimes::docker::engine::Engine;
@@ -12,9 +12,12 @@ use node_state::error::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::output;
+use crate::setup::pause;
 
 /// How long a runtime may take for a request, and the agent to create its networks there.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the agent may take to learn of a reconnection from the runtime.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns whether a container was reconnected. The others are left to `warren status`, and to the next `warren up`.
 pub(super) fn reconnect_all(client: &Client, config: &Config) -> bool {
@@ -44,7 +47,26 @@ pub(super) fn reconnect_all(client: &Client, config: &Config) -> bool {
         }
         stored.forget(config);
     }
+
+    if has_changed {
+        wait_until_noticed(client, config);
+    }
     has_changed
+}
+
+/// Waits until the status names only the containers that are still disconnected. Its advice would fail for the others.
+fn wait_until_noticed(client: &Client, config: &Config) {
+    let remaining = Vec::from_iter(Disconnection::load(config).into_iter().map(|stored| stored.container));
+    let deadline = Instant::now() + NOTICE_TIMEOUT;
+    while Instant::now() < deadline {
+        let Ok(status) = client.get::<Status>("/v1/status") else { return };
+        let mut disconnected =
+            status.findings.iter().filter(|finding| finding.code == "container-disconnected");
+        if disconnected.all(|finding| remaining.contains(&finding.subject)) {
+            return;
+        }
+        pause(Duration::from_millis(50));
+    }
 }
 
 /// Fails unless this host may use the network, and will have it.

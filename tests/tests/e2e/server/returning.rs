@@ -72,6 +72,23 @@ fn containers_return_with_their_aliases_addresses_and_ports() {
 }
 
 #[test]
+fn up_does_not_advise_connecting_what_it_has_reconnected() {
+    let lab = Lab::new("advice");
+    let a = lone_host(&lab);
+    let b = with_binary(&lab, 2, None);
+    a.run(ADD).ok();
+    b.serve("shop", "private");
+
+    for _ in 0..3 {
+        let up = b.run(&format!("warren down --yes 2>&1 && warren up {}", a.run("warren invite").token()));
+        assert!(
+            up.ok().stderr.contains("reconnected shop") && !up.stderr.contains("network connect"),
+            "{up:?}"
+        );
+    }
+}
+
+#[test]
 fn containers_are_only_named_in_another_region_or_after_an_older_down() {
     let lab = Lab::new("named");
     let server = lone_host(&lab);
