@@ -130,7 +130,17 @@ pub enum ClockStanding {
     /// Most agree with it, or the region has none to ask and NTP has had its time. Only then is anything dropped for its age.
     Accepted,
     /// Most contradict it.
-    Doubted,
+    Doubted {
+        /// How far the latest of their clocks is ahead of it, in seconds. Negative if all are behind.
+        others_ahead_s: i64,
+    },
+}
+
+impl ClockStanding {
+    /// Whether most hosts contradict the clock.
+    pub fn is_doubted(self) -> bool {
+        matches!(self, ClockStanding::Doubted { .. })
+    }
 }
 
 impl HostState {

@@ -11,9 +11,9 @@ use netplumb::engine::EngineStatus;
 use node_agent::stopping;
 use node_features::region::not_ready;
 use node_state::finding::{Finding, Severity};
+use node_state::host::Event;
 use node_state::host::allocation::Ledger;
 use node_state::host::allocation::ledger::AddressCounts;
-use node_state::host::{ClockStanding, Event};
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -235,7 +235,7 @@ pub(crate) fn status_of(api: &ApiState) -> Status {
         claims,
         addresses: ledger.networks.iter().map(|(id, r)| NetworkClaims::of(&ledger, id, &r)).collect(),
         certificate_expires: api.metrics.certificate_expiry(),
-        clock_doubted: state.clock == ClockStanding::Doubted,
+        clock_doubted: state.clock.is_doubted(),
         issuers: state.view.issuers().map(|(host, _)| host.clone()).collect(),
         limit: state
             .here

@@ -107,7 +107,12 @@ fn standing(readings: &ClockReadings, view: &View, uptime: Duration) -> ClockSta
     let has_voters = readings.values().any(|reading| !reading.is_limited);
     let could_have_voters = view.remaining_hosts().filter(|(_, host)| !host.is_limited()).count() > 1;
     match votes_against(readings) {
-        1.. => ClockStanding::Doubted,
+        1.. => {
+            let contradicting = readings.values().filter(|reading| !reading.is_limited && !reading.agrees());
+            ClockStanding::Doubted {
+                others_ahead_s: contradicting.map(|reading| reading.ahead_s).max().unwrap_or(0),
+            }
+        }
         _ if !has_voters && (could_have_voters || uptime < NTP_WAIT) => ClockStanding::Unknown,
         _ => ClockStanding::Accepted,
     }

@@ -11,7 +11,6 @@ use netplumb::netlink::has_carrier;
 use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
-use node_state::host::ClockStanding;
 use node_state::text::{count, duration};
 
 use super::holders::{awaiting_renewal, host_certificates};
@@ -27,7 +26,7 @@ pub(super) fn all(
     let view = &state.view;
     let identity = &certificates.identity;
     // The finding about the clock is the cause of whatever the dates would show.
-    let trusts_clock = state.clock != ClockStanding::Doubted;
+    let trusts_clock = !state.clock.is_doubted();
     let mut findings = Vec::from_iter(no_issuer(certificates, state, now));
 
     let expired =

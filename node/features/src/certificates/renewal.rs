@@ -7,7 +7,6 @@ use gossip::trust::certificate::CertificateDer;
 use gossip::trust::statement::{self, Signed};
 use gossip::{Identity, Limit, unix_s};
 use node_agent::{Handle, HostRequest, TICK};
-use node_state::host::ClockStanding;
 use rand::seq::SliceRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -60,7 +59,7 @@ pub(super) async fn renew_certificate(certificates: Certificates, handle: Handle
         premature_since = (now < validity.from).then(|| premature_since.unwrap_or_else(Instant::now));
 
         let is_premature = premature_since.is_some_and(|since| since.elapsed() >= CLOCK_WAIT);
-        let trusts_clock = now >= PLAUSIBLE_FROM_S && handle.state.borrow().clock != ClockStanding::Doubted;
+        let trusts_clock = now >= PLAUSIBLE_FROM_S && !handle.state.borrow().clock.is_doubted();
         let is_due =
             validity.is_overdue(now) || (trusts_clock && (is_premature || now >= validity.renewal()));
 

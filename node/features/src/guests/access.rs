@@ -24,16 +24,26 @@ impl GuestAccess {
         }
         let Some(expires_s) = guest.expires_s else { return GuestAccess::Open };
 
-        if guest.has_expired {
+        let latest_s = match state.clock {
+            ClockStanding::Doubted { others_ahead_s } => now_s.saturating_add_signed(others_ahead_s.max(0)),
+            ClockStanding::Accepted | ClockStanding::Unknown => now_s,
+        };
+        let is_set_back = guest.added_s.saturating_sub(latest_s)
+            > clock_tolerance_s(expires_s.saturating_sub(guest.added_s));
+
+        if guest.has_expired || (now_s >= expires_s && !state.clock.is_doubted()) {
             GuestAccess::Expired
-        } else if state.clock == ClockStanding::Doubted || now_s + CLOCK_TOLERANCE_S < guest.added_s {
+        } else if latest_s >= expires_s || is_set_back {
             GuestAccess::WrongClock
-        } else if now_s >= expires_s {
-            GuestAccess::Expired
         } else {
             GuestAccess::Open
         }
     }
+}
+
+/// The error of a clock that hardly changes how long a guest with this lifetime has access.
+pub(super) fn clock_tolerance_s(lifetime_s: u64) -> u64 {
+    CLOCK_TOLERANCE_S.max(lifetime_s / 10)
 }
 
 /// The guests that may connect.

@@ -9,7 +9,6 @@ use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};
-use node_state::host::ClockStanding;
 use node_state::host::model::{Guest, GuestNetwork};
 use node_state::metrics::Samples;
 
@@ -160,7 +159,7 @@ impl GuestReport<'_> {
                 let what = format!(
                     "the guest {name} is refused, because this host's clock cannot tell whether it has expired"
                 );
-                let fix = if self.state.clock == ClockStanding::Doubted {
+                let fix = if self.state.clock.is_doubted() {
                     "correct the wrong clock, here or on the hosts that contradict this one".to_owned()
                 } else {
                     format!(

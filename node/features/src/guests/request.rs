@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::access::GuestAccess;
+use super::access::clock_tolerance_s;
 use super::endpoint;
 use crate::members::attach::web;
 use crate::networks::records::is_removed;
@@ -176,7 +177,9 @@ impl GuestRequest {
             return Err(Error::invalid("a guest's time must be between a second and ten years")
                 .hint("leave out --for if it has no end"));
         }
-        if state.clock == ClockStanding::Doubted {
+        if let ClockStanding::Doubted { others_ahead_s } = state.clock
+            && others_ahead_s.unsigned_abs() > clock_tolerance_s(lifetime_s)
+        {
             return Err(Error::conflict(
                 "the guest would expire at the wrong time, because other hosts contradict this host's clock",
             )

@@ -127,17 +127,22 @@ fn a_guest_expires_and_no_clock_brings_it_back() {
         want(a.metric("warren_guest_drops_total", &["reason=\"no-session\""]) > 0.0, ())
     });
 
-    for error_s in [-DAY, 2 * DAY] {
+    // The guest has expired by its host's clock, and then by the others. At last, all show a time before it was added.
+    for (wrong_hosts, error_s) in [(&hosts[..1], 2 * DAY), (&hosts[1..], 2 * DAY), (&hosts[..], -DAY)] {
         let mut connection = Connection::open(&tunnel);
-        calendar.set_error(a, error_s);
-        wait_for_finding(a, ("guest-clock", "alice"), seconds(30));
+        for host in wrong_hosts {
+            calendar.set_error(host, error_s);
+        }
+        wait_for_finding(a, ("guest-clock", "alice"), seconds(90));
         eventually(seconds(10), "the connection is cut", || want(connection.echo(seconds(1)).is_err(), ()));
         wait_for_state(a, "bob", "never-connected");
         if error_s > 0 {
             a.shell("warren guest add carol --network shop --for 1h").refused(6, &["clock"]);
         }
 
-        calendar.set_error(a, 0);
+        for host in wrong_hosts {
+            calendar.set_error(host, 0);
+        }
         wait_for_no_finding(a, "guest-clock", seconds(30));
     }
 
@@ -156,6 +161,31 @@ fn a_guest_expires_and_no_clock_brings_it_back() {
     wait_for_state(b, "alice", "expired");
     a.shell("warren explain alice.guest db").refused(4, &["alice has expired", "add it again"]);
     DeviceTunnel::up(&public_device(&lab, 101), &add(a, "alice")).reaches(DB, PORT);
+}
+
+#[test]
+fn a_guest_keeps_its_access_while_no_clock_says_that_it_has_expired() {
+    let lab = Lab::new("guest-skew");
+    let calendar = Calendar::new(&lab);
+    let hosts = ["a", "b"].map(|name| lab.host(name));
+    let [a, b] = &hosts;
+    calendar.apply_to(b);
+    lab::start(&hosts);
+    let _db = App::start(a, "db", "db", "");
+    let tunnel = DeviceTunnel::up(&public_device(&lab, 100), &add(a, "alice --for 30d"));
+
+    for (name, error_s) in [("bob", 360), ("carol", -360)] {
+        calendar.set_error(b, error_s);
+        restart(a);
+        eventually(seconds(30), "the host doubts its clock", || {
+            let status = a.shell("warren status -o json").json();
+            want(status["clock_doubted"] == true, status)
+        });
+
+        add(a, &format!("{name} --for 30d"));
+        tunnel.reaches(DB, PORT);
+        wait_for_state(a, "alice", "connected");
+    }
 }
 
 #[test]
