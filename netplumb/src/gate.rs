@@ -20,6 +20,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{Domain, Socket, Type};
 use tokio::time::Instant;
 
@@ -71,7 +72,11 @@ pub struct Gate {
 impl Gate {
     /// Opens a port on all addresses, for no guest yet.
     pub fn open(port: u16, key: &PrivateKey) -> io::Result<Gate> {
-        let event_loop = Arc::new(GateLoop::new(bind(port)?.into(), key)?);
+        let socket = bind(port)?;
+        // Like kernel WireGuard, let routers fragment: a narrow line may send no ICMP.
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DONT)?;
+
+        let event_loop = Arc::new(GateLoop::new(socket.into(), key)?);
         let running = event_loop.clone();
         let thread = std::thread::Builder::new().name(THREAD.to_owned()).spawn(move || running.run())?;
         Ok(Gate { event_loop, thread: Some(thread) })

@@ -172,3 +172,27 @@ fn a_guest_connects_at_any_address_of_its_host() {
     let tunnel = DeviceTunnel::up(&laptop, &add(a, "wide").replace("MTU = 1280", "MTU = 1420"));
     Connection::open(&tunnel).echo_megabyte();
 }
+
+#[test]
+fn answers_of_any_size_pass_a_narrow_line_without_icmp() {
+    let lab = Lab::new("guest-narrow");
+    let internet = Internet::new(&lab);
+    let hotel = internet.site(Nat::Masquerade, false);
+    let hosts = [internet.public("vps")];
+    lab::start(&hosts);
+    let db = App::start(&hosts[0], "db", "db", "");
+
+    // Only the way to the device is narrow, because wireguard-go on the device sets Don't Fragment itself.
+    internet.core().run("ip route replace 203.0.113.0/28 dev site0 mtu lock 1280");
+    internet.core().run(
+        "nft table ip mute { chain out { type filter hook output priority 0 ; ip protocol icmp drop ; } ; }",
+    );
+
+    let laptop = device_at(&lab, &hotel, 100);
+    let tunnel = DeviceTunnel::up(&laptop, &add(&hosts[0], "alice"));
+    let mut connection = Connection::open(&tunnel);
+    for bytes in (1172..=1252).step_by(20) {
+        assert_eq!(laptop.enter(|| ask_udp((db.attached.address, PORT).into(), bytes)).unwrap(), "db");
+    }
+    connection.echo_megabyte();
+}
