@@ -336,7 +336,16 @@ pub fn open(
     new_host: Option<IpAddr>,
     note: fn(&str),
 ) -> Result<bool, Error> {
-    let Some(firewall) = Firewall::of_host(config) else { return Ok(false) };
+    let Some(firewall) = Firewall::of_host(config) else {
+        let ports = Vec::from_iter(ports.iter().map(HostPort::to_string)).join(" and ");
+        note(&format!(
+            "--open-firewall has changed nothing on {}, because neither ufw nor firewalld is active. If it has rules in \
+             nftables or iptables, allow {ports} there",
+            config.host
+        ));
+        return Ok(false);
+    };
+
     let mut hosts = other_hosts(config);
     hosts.extend(new_host);
 

@@ -30,7 +30,8 @@ fn up_installs_what_a_host_needs_and_down_removes_it() {
 
     // A second run restarts nothing.
     let agent = host.main_pid("warren");
-    host.run("warren up").ok();
+    let again = host.run("warren up --open-firewall");
+    assert!(again.ok().stderr.contains("nftables or iptables, allow 7946/udp and 4789/udp"), "{again:?}");
     // Nor does one that is refused.
     let _taken = host.netns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 7950)).unwrap());
     host.run("warren up --port 7950").refused(6, &["UDP port 7950 is in use"]);
