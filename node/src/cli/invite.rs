@@ -71,11 +71,12 @@ pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode,
         ephemeral: args.ephemeral,
         ..args.limit.invitation()
     };
-    // The invitation comes first, so that a wrong argument revokes nobody.
-    let invitation: Invitation = client.post("/v1/invitations", &request)?;
-
     let mut flags = String::from(if args.to.is_some() { " --wait" } else { "" });
     if let Some(host) = &args.replace {
+        // A trial keeps a wrong argument from revoking anybody. It ends here, because the next step may be refused or interrupted.
+        let trial: Invitation = client.post("/v1/invitations", &request)?;
+        existing::discard(client, &trial.token);
+
         let sets_limit = request.networks.is_some() || request.all_networks;
         let next_step = "print a token for its successor".to_owned();
         Replacement { host, sets_limit, makes_issuer: false, is_confirmed: args.yes, next_step }
@@ -83,6 +84,7 @@ pub fn run(client: &Client, args: &InviteArgs, out: &Output) -> Result<ExitCode,
         flags += &format!(" --host {host}");
     }
 
+    let invitation: Invitation = client.post("/v1/invitations", &request)?;
     out.one(&invitation, &invitation.token, || text(&invitation, args.ttl, &flags));
     Ok(ExitCode::SUCCESS)
 }

@@ -89,6 +89,15 @@ fn cells(row: &InvitationRow) -> Vec<String> {
     ]
 }
 
+/// Withdraws an invitation whose token nobody has seen. Agents before 0.8.0 cannot, which is no reason to fail.
+pub(super) fn discard(client: &Client, token: &str) {
+    if let Ok(id) = id(token)
+        && let Err(error) = client.post::<InvitationRow>(&format!("/v1/invitations/{id}/withdraw"), &())
+    {
+        note(&format!("the unused invitation {id} stays open until it expires: {error}"));
+    }
+}
+
 /// One invitation that cannot be withdrawn must not leave the others open.
 fn withdraw(client: &Client, ids: &[String], out: &Output) -> Result<ExitCode, Error> {
     let mut rows: Vec<InvitationRow> = Vec::new();

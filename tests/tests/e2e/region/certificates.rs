@@ -264,7 +264,10 @@ fn replacing_a_lost_issuer_expels_no_other_host() {
     a.wait_hosts(2);
 
     a.shell("warren invite --replace b").refused(6, &["renew the certificates that it has issued", "--yes"]);
+    a.shell("warren invite --replace nobody --yes").refused(4, &["nobody"]);
+    assert_eq!(a.shell("warren invite ls -o name").stdout, "");
     assert!(a.shell("warren invite --replace b --yes").ok().stdout.ends_with(" --host b\n"));
+    assert_eq!(a.shell("warren invite ls -o name").stdout.lines().count(), 1);
     assert_eq!(a.shell("warren region show -o json").json()["revocations"][0]["host"], "b");
     c.stop_agent();
     c.restart_agent();
