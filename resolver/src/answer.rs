@@ -103,10 +103,20 @@ pub(crate) fn answer_searched(
             continue;
         };
         if scope.has_private_name(labels) {
-            return finish(Reply::new(question.head, question.edns, transport, out), rcode::NXDOMAIN);
+            return answer_empty(&question, rcode::NXDOMAIN, transport, out);
         }
     }
     Outcome::Forward
+}
+
+/// Writes a reply without records, which clients do not cache.
+pub(crate) fn answer_empty(
+    question: &Question<'_>,
+    rcode: u16,
+    transport: Transport,
+    out: &mut Vec<u8>,
+) -> Outcome {
+    finish(Reply::new(question.head, question.edns, transport, out), rcode)
 }
 
 /// Writes a SERVFAIL reply to a query that could not be forwarded, or that no upstream answered.

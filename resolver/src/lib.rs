@@ -18,6 +18,7 @@ mod message;
 mod namespace;
 mod netns;
 mod scope;
+mod search;
 mod server;
 mod stable;
 #[cfg(test)]

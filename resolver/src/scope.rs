@@ -32,7 +32,8 @@ pub struct Scope {
     name_server: Ipv4Addr,
     zones: ScopeZones,
     forward: bool,
-    has_ipv6: bool,
+    /// For a guest, the public domains that its device may search.
+    guest_domains: Option<Vec<Suffix>>,
     project_prefix: Option<Vec<u8>>,
     /// The namespace of a pod or an allocation, if its apps have it in their names.
     namespace: Option<String>,
@@ -64,7 +65,7 @@ impl Scope {
             name_server,
             zones,
             forward,
-            has_ipv6: true,
+            guest_domains: None,
             project_prefix: None,
             namespace: None,
             namespace_names: BTreeSet::new(),
@@ -119,14 +120,25 @@ impl Scope {
         Scope { stable, own: own.into_iter().map(|name| name.as_bytes().to_vec()).collect(), ..self }
     }
 
-    /// Sets whether private names have their AAAA records.
+    /// Makes this the scope of a guest, whose device searches these public domains after the private ones.
     #[must_use]
-    pub fn with_ipv6(self, has_ipv6: bool) -> Scope {
-        Scope { has_ipv6, ..self }
+    pub fn for_guest<'d>(self, domains: impl IntoIterator<Item = &'d str>) -> Scope {
+        Scope { guest_domains: Some(domains.into_iter().filter_map(Suffix::parse).collect()), ..self }
     }
 
+    pub(crate) fn guest_domains(&self) -> Option<&[Suffix]> {
+        self.guest_domains.as_deref()
+    }
+
+    /// Whether private names have their AAAA records. A guest's tunnel carries no IPv6.
     pub(crate) fn has_ipv6(&self) -> bool {
-        self.has_ipv6
+        self.guest_domains.is_none()
+    }
+
+    /// Whether a name has the form of a full private name, in any network.
+    pub(crate) fn looks_private(&self, name: &QuestionName) -> bool {
+        (name.labels() > 1 && name.label_from_right(0) == Some(b"internal"))
+            || name.strip(&self.suffix).is_some()
     }
 
     /// The zones in their original order. Empty while they are not ready.

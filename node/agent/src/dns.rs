@@ -120,8 +120,8 @@ struct Visible {
     networks: BTreeSet<NetworkId>,
     /// Whether other names are forwarded. Each network of the container has to allow it.
     forward: bool,
-    /// A guest's tunnel carries no IPv6.
-    is_guest: bool,
+    /// For a guest, the domains that its networks list.
+    guest_domains: Option<BTreeSet<String>>,
     project: Option<Name>,
     namespace: Option<String>,
     namespace_names: BTreeSet<Name>,
@@ -135,7 +135,7 @@ impl Visible {
         let mut visible = Visible {
             networks: BTreeSet::new(),
             forward: true,
-            is_guest: false,
+            guest_domains: None,
             project: None,
             namespace: None,
             namespace_names: BTreeSet::new(),
@@ -151,7 +151,9 @@ impl Visible {
         self.project = self.project.take().or_else(|| entry.discovery.project.clone());
         self.namespace = self.namespace.take().or_else(|| entry.namespace().map(str::to_owned));
         self.forward &= entry.resolves_public_names();
-        self.is_guest |= entry.discovery.guest;
+        if entry.discovery.guest {
+            self.guest_domains.get_or_insert_default().extend(entry.claim.domains().map(ToString::to_string));
+        }
         self.hidden.extend(dns.hidden.for_member(entry));
         self.namespace_names.extend(dns.namespaces.for_member(entry));
         self.stable.add(entry, &dns.reachable);
@@ -418,10 +420,12 @@ impl DnsService {
     fn scope(&self, visible: &Visible) -> Scope {
         let all = self.zones.current();
         let zones = visible.networks.iter().filter_map(|network| all.get(network)).cloned().collect();
-        visible
-            .stable
-            .apply(scope(&self.dns, zones, self.is_synced, visible.forward))
-            .with_ipv6(!visible.is_guest)
+        let mut scope = visible.stable.apply(scope(&self.dns, zones, self.is_synced, visible.forward));
+        if let Some(domains) = &visible.guest_domains {
+            scope = scope.for_guest(domains.iter().map(String::as_str));
+        }
+
+        scope
             .in_project(visible.project.as_ref().map(Name::as_str))
             .in_namespace(visible.namespace.as_deref(), visible.namespace_names.iter().map(Name::as_str))
             .hiding(visible.hidden.iter().map(Name::as_str))

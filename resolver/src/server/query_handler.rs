@@ -2,14 +2,17 @@
 
 use super::limits::{Limits, RateLimiter};
 use super::panics::contain_panic;
-use crate::answer::{DropReason, Outcome, answer, answer_searched, servfail};
+use crate::answer::{DropReason, Outcome, answer, answer_empty, answer_searched, servfail};
 use crate::counters::{Counters, ForwardOutcome, NetworkCounters};
 use crate::docker::DockerResolver;
 use crate::forwarder::Forwarder;
 use crate::message::Transport;
+use crate::message::question::Question;
+use crate::message::rcode::NXDOMAIN;
 use crate::scope::Scope;
+use crate::search::RecentMisses;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
@@ -56,6 +59,8 @@ pub(super) struct QueryHandler {
     /// some clients (Go) ignore a reply to the original once they have retried.
     pending: BTreeMap<Vec<u8>, Weak<PendingReply>>,
     rate_limiter: RateLimiter,
+    /// Used only for a guest.
+    misses: Arc<Mutex<RecentMisses>>,
 }
 
 /// Queries that are answered from the same scope. The handler does not keep the scope between batches: each idle
@@ -86,6 +91,7 @@ impl QueryHandler {
             short_names: Arc::new(Semaphore::new(SHORT_NAMES_MAX)),
             pending: BTreeMap::new(),
             docker: None,
+            misses: Arc::default(),
             scopes,
             counters,
             forwarder,
@@ -176,12 +182,39 @@ impl QueryHandler {
     }
 
     fn answer(&self, query: &[u8], scope: &Scope, transport: Transport, out: &mut Vec<u8>) -> Outcome {
-        match answer(query, scope, transport, &mut rand::rng(), out) {
-            Outcome::Forward => {
-                answer_searched(query, scope, &self.forwarder.search_domains(), transport, out)
-            }
-            outcome => outcome,
+        let mut outcome = answer(query, scope, transport, &mut rand::rng(), out);
+        if outcome == Outcome::Forward {
+            outcome = answer_searched(query, scope, &self.forwarder.search_domains(), transport, out);
         }
+        self.follow_search(outcome, query, scope, transport, out).unwrap_or(outcome)
+    }
+
+    /// Notes a guest's misses. Returns another outcome for a query that continues the search for a private name.
+    fn follow_search(
+        &self,
+        outcome: Outcome,
+        query: &[u8],
+        scope: &Scope,
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) -> Option<Outcome> {
+        let domains = scope.guest_domains()?;
+        let question = Question::parse(query)?;
+        let mut misses = self.misses.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+
+        if scope.looks_private(&question.name) {
+            match outcome {
+                Outcome::Reply { rcode, .. } if !has_answers(out) => misses.note(&question, rcode, now),
+                Outcome::Forward => misses.note(&question, NXDOMAIN, now),
+                Outcome::Reply { .. } | Outcome::Drop(_) => {}
+            }
+        } else if outcome == Outcome::Forward
+            && let Some(rcode) = misses.continued_by(&question, domains, now)
+        {
+            return Some(answer_empty(&question, rcode, transport, out));
+        }
+        None
     }
 
     fn forward(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
@@ -285,4 +318,8 @@ impl ForwardedQuery {
 /// The response code in a reply's header.
 fn rcode(reply: &[u8]) -> u16 {
     reply.get(3).map_or(0, |flags| u16::from(flags & 0xf))
+}
+
+fn has_answers(reply: &[u8]) -> bool {
+    reply.get(6..8) != Some(&[0, 0])
 }

@@ -40,7 +40,8 @@ fn wait_for_state(host: &Host, name: &str, state: &str) -> Value {
     })
 }
 
-/// Gives a host's next agent a name server that knows `example.org`, with a TXT record that needs TCP.
+/// Gives a host's next agent a name server that knows `example.org`, with a TXT record that needs TCP, and has a wildcard
+/// for `example.com`.
 pub fn start_upstream(host: &Host) -> Background {
     process::need(&["dnsmasq"]);
     host.set("dns.upstreams", "127.0.0.1:5300");
@@ -49,7 +50,7 @@ pub fn start_upstream(host: &Host) -> Background {
         "-d -8 /dev/null -C /dev/null -R -h -p 5300 --local=/#/ --host-record=example.org,198.51.100.7";
     Background::start(
         host.netns().command("dnsmasq"),
-        &format!("{options} --txt-record=example.org,{long_text}"),
+        &format!("{options} --address=/example.com/198.51.100.8 --txt-record=example.org,{long_text}"),
     )
 }
 

@@ -90,10 +90,12 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
     }
     let is_guest =
         asker.is_some() && state.journal.live().filter(is_asker).any(|entry| entry.discovery.guest);
-    let scope = scope
-        .with_ipv6(!is_guest)
+    let mut scope = scope
         .in_namespace(namespace, namespace_names.iter().map(|name| name.as_str()))
         .hiding(hidden_names.iter().map(|name| name.as_str()));
+    if is_guest {
+        scope = scope.for_guest([]);
+    }
     let mut stable = StableScope::default();
     for entry in state.journal.live().filter(is_asker).filter(|entry| entry.discovery.guest == is_guest) {
         stable.add(entry, &state.stable);

@@ -44,21 +44,22 @@ pub(super) fn text(
     lines.join("\n")
 }
 
-/// NetworkManager sends only the queries for these domains through the tunnel.
+/// NetworkManager sends only the queries for these domains through the tunnel. Devices search them in this order, so the
+/// private ones come first.
 fn search_domains(networks: &[NetworkRecord]) -> Vec<String> {
+    let private = networks.iter().map(private_domain);
+    let listed = networks.iter().flat_map(NetworkRecord::domains).map(ToString::to_string);
+
     let mut domains = Vec::new();
-    for network in networks {
-        let own = network
-            .name
-            .as_ref()
-            .map(|name| format!("{name}.internal"))
-            .filter(|domain| is_host_name(domain));
-        let listed = network.domains().map(ToString::to_string).filter(|domain| is_host_name(domain));
-        for domain in [own.unwrap_or("internal".to_owned())].into_iter().chain(listed) {
-            if !domains.contains(&domain) {
-                domains.push(domain);
-            }
+    for domain in private.chain(listed.filter(|domain| is_host_name(domain))) {
+        if !domains.contains(&domain) {
+            domains.push(domain);
         }
     }
     domains
+}
+
+fn private_domain(network: &NetworkRecord) -> String {
+    let own = network.name.as_ref().map(|name| format!("{name}.internal"));
+    own.filter(|domain| is_host_name(domain)).unwrap_or("internal".to_owned())
 }

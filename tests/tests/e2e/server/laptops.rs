@@ -14,6 +14,9 @@ use tests::{Host, Lab, eventually, lab, seconds, want};
 
 use crate::guests::{GUIDE, add, start_upstream};
 
+const USE_OPENRESOLV: &str =
+    "dpkg --purge systemd-resolved && rm -f /etc/resolv.conf && dpkg -i /openresolv.deb && resolvconf -u";
+
 #[test]
 fn the_guide_works_with_wg_quick_and_network_manager() {
     let lab = Lab::new("laptops");
@@ -33,8 +36,42 @@ fn the_guide_works_with_wg_quick_and_network_manager() {
     follow_guide(&hosts, &laptop);
     import_into_network_manager(a, &laptop);
 
-    laptop.run("dpkg --purge systemd-resolved && rm -f /etc/resolv.conf && dpkg -i /openresolv.deb && resolvconf -u").ok();
+    laptop.run(USE_OPENRESOLV).ok();
     follow_guide(&hosts, &laptop);
+}
+
+#[test]
+fn a_private_name_never_leads_to_a_public_wildcard() {
+    let lab = Lab::new("wildcard");
+    let internet = Internet::new(&lab);
+    let laptop = laptop(&lab, &internet.site(Nat::Masquerade, false));
+    let hosts = [internet.public("host-a")];
+    let a = &hosts[0];
+    let _upstream = start_upstream(a);
+    lab::start(&hosts);
+    a.shell("warren network create shop --domain example.com && warren network create ops").ok();
+    let vault = a.container("vault");
+    let address = vault.join("ops", "vault", "web").address;
+
+    // This is the order in the files of 0.8.0.
+    let file = add(a, "alice --network ops");
+    assert_eq!(setting(&file, "DNS")[1..], ["shop.internal", "ops.internal", "example.com"]);
+    laptop.write("/root/shop.conf", &file.replace("ops.internal, example.com", "example.com, ops.internal"));
+
+    for choose_resolver in ["systemctl is-active systemd-resolved", USE_OPENRESOLV] {
+        laptop.run(&format!("{choose_resolver} && wg-quick up ./shop.conf")).ok();
+        prints(&laptop, "getent ahostsv4 www.example.com", "198.51.100.8");
+
+        // The second round meets the laptop's cache.
+        for _ in 0..2 {
+            let found = laptop.run("getent ahostsv4 vault");
+            assert!(found.stdout.starts_with(&format!("{address} ")), "{found:?}");
+            for name in ["gone", "stopped.shop.internal", "db.other.internal"] {
+                assert_eq!(laptop.run(&format!("getent ahosts {name}")).stdout, "", "{name}");
+            }
+        }
+        laptop.run("wg-quick down ./shop.conf").ok();
+    }
 }
 
 fn follow_guide(hosts: &[Host; 2], laptop: &Server) {
