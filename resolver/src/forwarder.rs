@@ -2,6 +2,7 @@
 //!
 //! Messages are forwarded unchanged except for their ids, so that EDNS options and other extensions keep working.
 
+use crate::host_names::HostNames;
 use crate::message::question::Question;
 use crate::message::{HEADER_BYTES, Transport};
 use crate::netns;
@@ -38,6 +39,7 @@ pub struct Forwarder {
     /// A forwarder that is used instead of this one whenever it has upstreams.
     preferred: Option<Arc<Forwarder>>,
     search_domains: watch::Receiver<Vec<String>>,
+    host_names: watch::Receiver<HostNames>,
 }
 
 /// Where queries are sent from.
@@ -77,6 +79,7 @@ impl Forwarder {
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             origin: QueryOrigin::Host,
             preferred: None,
+            host_names: watch::channel(HostNames::default()).1,
             search_domains: watch::channel(Vec::new()).1,
         }
     }
@@ -95,6 +98,12 @@ impl Forwarder {
     #[must_use]
     pub fn searching(self, search_domains: watch::Receiver<Vec<String>>) -> Forwarder {
         Forwarder { search_domains, ..self }
+    }
+
+    /// Sets the names whose loopback addresses must not be passed on.
+    #[must_use]
+    pub fn correcting(self, host_names: watch::Receiver<HostNames>) -> Forwarder {
+        Forwarder { host_names, ..self }
     }
 
     pub(crate) fn search_domains(&self) -> watch::Ref<'_, Vec<String>> {
@@ -134,7 +143,10 @@ impl Forwarder {
     pub(crate) async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let preferred =
             self.preferred.as_deref().filter(|preferred| !preferred.upstreams.borrow().is_empty());
-        preferred.unwrap_or(self).ask(query, transport).await
+        let reply = preferred.unwrap_or(self).ask(query, transport).await?;
+
+        let Some(servers) = self.host_names.borrow().servers_after(&reply) else { return Some(reply) };
+        Forwarder::new(watch::channel(servers).1).ask(query, transport).await
     }
 
     async fn ask(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 const DNS_PORT: u16 = 53;
 /// Interval between checks of the file.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the name servers in `resolv_conf` in order (resolv.conf(5)). Skips our own addresses (127.240.0.0/16):
 /// queries sent there would loop.
@@ -55,7 +55,7 @@ fn publish(upstreams: &watch::Sender<Vec<SocketAddr>>, read: Vec<SocketAddr>) {
 }
 
 /// Identifies a version of the file. Some programs replace it, others rewrite it in place.
-fn version(path: &Path) -> Option<(SystemTime, u64, u64)> {
+pub(crate) fn version(path: &Path) -> Option<(SystemTime, u64, u64)> {
     use std::os::unix::fs::MetadataExt;
     let metadata = std::fs::metadata(path).ok()?;
     Some((metadata.modified().ok()?, metadata.ino(), metadata.len()))

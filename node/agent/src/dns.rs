@@ -169,7 +169,10 @@ impl DnsService {
             (None, true) => {
                 let (write, read) = watch::channel(Vec::new());
                 tokio::spawn(resolver::watch_upstreams("/etc/resolv.conf".into(), write));
-                Forwarder::new(read)
+                let host_names = watch::Sender::default();
+                let forwarder = Forwarder::new(read).correcting(host_names.subscribe());
+                tokio::spawn(resolver::watch_host_names(host_names));
+                forwarder
             }
         };
         DnsService {

@@ -6,7 +6,8 @@ use std::fs;
 use tests::checks::guide::steps;
 use tests::machines::laptop::laptop;
 use tests::machines::rack::Server;
-use tests::programs::device::setting;
+use tests::process::{self, Background};
+use tests::programs::device::{DeviceTunnel, device_at, setting};
 use tests::underlay::internet::Internet;
 use tests::underlay::topology::Nat;
 use tests::workloads::load::Backend;
@@ -72,6 +73,34 @@ fn a_private_name_never_leads_to_a_public_wildcard() {
         }
         laptop.run("wg-quick down ./shop.conf").ok();
     }
+}
+
+/// The laptop is the host here, because only its root has systemd-resolved.
+#[test]
+fn the_hosts_own_name_has_its_public_address() {
+    let lab = Lab::new("own-name");
+    let internet = Internet::new(&lab);
+    let site = internet.site(Nat::Masquerade, false);
+    let options = "-d -8 /dev/null -C /dev/null -R -h --local=/#/ --host-record=vpn.example.org,198.51.100.7,2001:db8::7";
+    let _upstream = Background::start(internet.core().command("dnsmasq"), options);
+
+    let host = laptop(&lab, &site);
+    host.write(
+        "/etc/hosts",
+        "127.0.0.1 localhost\n127.0.1.1 vpn.example.org vpn\n192.168.1.9 nas.example.org\n",
+    );
+    host.install(&process::warren());
+    host.run("resolvectl dns lan0 192.0.2.254 && warren up && docker import /image.tar tools").ok();
+    prints(&host, "busybox nslookup vpn.example.org", "127.0.1.1");
+
+    let in_container = "docker run --rm --network private tools nslookup";
+    prints(&host, &format!("{in_container} vpn.example.org"), "198.51.100.7");
+    prints(&host, &format!("{in_container} -type=aaaa vpn.example.org"), "2001:db8::7");
+
+    let file = host.run("warren guest add alice --network private").ok().stdout.clone();
+    let tunnel = DeviceTunnel::up(&device_at(&lab, &site, 50), &file);
+    assert_eq!(tunnel.resolve("vpn.example.org").to_string(), "198.51.100.7");
+    assert_eq!(tunnel.resolve("nas.example.org").to_string(), "192.168.1.9");
 }
 
 fn follow_guide(hosts: &[Host; 2], laptop: &Server) {
