@@ -1,21 +1,33 @@
 #!/bin/sh
 # Installs or upgrades warren: downloads one binary, verifies its checksum, and renames it into place. It starts nothing.
-#
-#   WARREN_URL=URL        downloads from a mirror of the release
-#   WARREN_DOWNGRADE=1    also replaces a newer version
-#
 # The outer braces keep a truncated copy of this script from doing anything.
 {
 set -eu
 umask 022
 url=${WARREN_URL:-@URL@}
+# They are in this script, so that neither a mirror nor a wget that checks no certificate can change the binary.
+checksums='@CHECKSUMS@'
 
 fail() {
   printf 'error: %s\nhint: %s\n' "$1" "$2" >&2
   exit 1
 }
 
+usage() {
+  printf '%s\n' 'Usage: [VARIABLE=VALUE] sh install.sh' '' \
+    'Installs or upgrades the warren binary. It needs root, asks nothing, and starts nothing.' '' \
+    '  WARREN_URL=URL        download from a mirror of this release' \
+    '  WARREN_DOWNGRADE=1    also replace a newer version'
+}
+
 # @FUNCTIONS@
+for argument; do
+  case $argument in
+    -h | -help | --help | help | --dry-run | --version) usage; exit 0 ;;
+    *) echo "note: install.sh ignores its arguments; see --help" >&2 ;;
+  esac
+done
+
 [ -n "$url" ] || fail "this script was made without the address of a release" "set WARREN_URL to the address of its files"
 [ "$(id -u)" = 0 ] || fail "only root can install warren" "pipe this script into 'sudo sh'"
 case $(uname -s)/$(uname -m) in
@@ -36,7 +48,7 @@ new=$(mktemp "$program.new-XXXXXX") || fail "cannot write to $directory" "make i
 trap 'rm -f "$new"' EXIT
 trap 'exit 1' HUP INT TERM
 
-download "${url%/}" $architecture >"$new" || exit
+download "${url%/}" $architecture "$checksums" >"$new" || exit
 chmod 755 "$new"
 version=$("$new" version) || fail "the binary does not start on this machine" "warren needs Linux 5.14 or newer"
 before=$("$program" version 2>/dev/null) || before=

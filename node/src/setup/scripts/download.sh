@@ -1,18 +1,19 @@
 #!/bin/sh
-# Prints the binary for the architecture $2 from the release at the URL $1, if it has the right checksum.
+# Prints the binary for the architecture $2 from the release at the URL $1, if it has the right checksum. The checksums
+# are $3, or else come from the release too.
 download() (
   name=warren-$2.gz
   archive=$(mktemp) || return
   trap 'rm -f "$archive"' EXIT
 
-  if ! sums=$(fetch "$1/SHA256SUMS") || ! fetch "$1/$name" >"$archive"; then
+  if ! sums=${3:-$(fetch "$1/SHA256SUMS")} || ! fetch "$1/$name" >"$archive"; then
     echo "error: cannot download $name; check the release's address, the network and the space in ${TMPDIR:-/tmp}" >&2
     return 1
   fi
 
   sum=$(sha256sum <"$archive") || return
   if ! printf '%s\n' "$sums" | grep -qxF "${sum%% *}  $name"; then
-    echo "error: $name does not have the checksum in SHA256SUMS; it was damaged or changed, so try again" >&2
+    echo "error: $name does not have the release's checksum; it is damaged or of another version, so check the address and try again" >&2
     return 1
   fi
   gzip -dc <"$archive"

@@ -28,6 +28,7 @@ fn bad_input_changes_nothing() {
     let truncated =
         server.run("for n in $(seq 2 13 $(wc -c <install.sh)); do head -c -$n install.sh | sh; done");
     assert_eq!(truncated.stdout, "");
+    assert!(server.run("sh install.sh --help").ok().stdout.contains("WARREN_URL"));
     // netdata 5360
     server.run_as("admin", INSTALL).refused(1, &["sudo sh"]);
     server.run(&format!("{}; {INSTALL}", pose_as("armv7l"))).refused(1, &["armv7l", "64-bit"]);
@@ -51,8 +52,8 @@ fn bad_input_changes_nothing() {
     for (damage, cause) in [
         ("truncate -s 1M warren-x86_64.gz", "checksum"),
         ("gzip </bin/true >warren-x86_64.gz", "checksum"),
-        (": >SHA256SUMS", "checksum"),
-        ("rm SHA256SUMS", "cannot download"),
+        ("sha256sum warren-x86_64.gz >SHA256SUMS", "checksum"),
+        ("rm warren-x86_64.gz", "cannot download"),
     ] {
         server.run(&format!("cd /srv/dist; {damage}; {from_mirror}")).refused(1, &[cause]);
     }
