@@ -166,6 +166,16 @@ fn openrc() {
     let engine = servers.b.run("pgrep -f '^warren engine'").ok().stdout.clone();
     servers.b.run(&format!("rc-service warren restart && {IS_SUPERVISED} && kill -0 {engine}")).ok();
 
+    if servers.b.run("ulimit -n 524288").code == 0 {
+        servers.b.run("ulimit -Sn 1024 && ulimit -Hn 4096 && rc-service warren restart").ok();
+        servers.b.run(&format!("grep 'open files.* 524288 ' /proc/$({IS_SUPERVISED})/limits")).ok();
+    } else {
+        tests::process::left_out(
+            "openrc (open files)",
+            "this machine cannot raise that limit; ON_KERNEL=1 can",
+        );
+    }
+
     // k3s 1933: OpenRC gives up after ten failures.
     servers.b.run(&format!("mv /var/lib/warren/host.key /root && kill $({IS_SUPERVISED})")).ok();
     eventually(seconds(60), "the agent has failed twelve times", || {
