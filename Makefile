@@ -25,7 +25,7 @@ PREFIX ?= /usr/local
 # On Debian, only root has these, and nft is there.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist lab-dist e2e-release clean deps
+.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist dist-check lab-dist e2e-release clean deps
 
 FIRST_TARGETS := demo install uninstall test check e2e sim docs
 # Prints the help of the targets that grep selects with the options $1.
@@ -274,6 +274,12 @@ dist: ## a release for x86-64 and arm64 in target/dist: make dist [URL=where-it-
 	@.ci/deps dist
 	@$(INSTALL_CARGO_DEB)
 	CARGO="$(CARGO)" node/dist/all
+
+dist-check: ## run the quick start with the binary that `make dist` has built for this machine
+	@.ci/deps test
+	@rm -f target/left-out
+	@WARREN_BIN=$(CURDIR)/target/dist/warren-$$(uname -m) MATCH=::four_commands $(TESTS) e2e
+	@.ci/skips; [ ! -s target/left-out ]
 
 # The tests serve the release at this address, inside their lab.
 lab-dist:

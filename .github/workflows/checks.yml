@@ -3,6 +3,10 @@ on:
   push:
     branches: ["**"]
   pull_request:
+  workflow_call:
+  # New advisories appear without a push.
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read

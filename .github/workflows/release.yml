@@ -6,7 +6,13 @@ on:
 permissions: {}
 
 jobs:
+  checks:
+    uses: ./.github/workflows/checks.yml
+    permissions:
+      contents: read
+
   publish:
+    needs: checks
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     permissions:
