@@ -120,7 +120,7 @@ struct Visible {
     networks: BTreeSet<NetworkId>,
     /// Whether other names are forwarded. Each network of the container has to allow it.
     forward: bool,
-    /// For a guest, the domains that its networks list.
+    /// For a guest, the public domains that its device may search.
     guest_domains: Option<BTreeSet<String>>,
     project: Option<Name>,
     namespace: Option<String>,
@@ -157,6 +157,15 @@ impl Visible {
         self.hidden.extend(dns.hidden.for_member(entry));
         self.namespace_names.extend(dns.namespaces.for_member(entry));
         self.stable.add(entry, &dns.reachable);
+    }
+
+    /// A guest's file keeps the domains that its networks no longer list.
+    fn add_domains_of_file(&mut self, entry: &Entry, journal: &Journal) {
+        if let Some(domains) = &mut self.guest_domains
+            && let Some(guest) = journal.host.guests().find(|guest| guest.name == entry.process)
+        {
+            domains.extend(guest.networks.iter().flat_map(|network| network.domains.clone()));
+        }
     }
 }
 
@@ -270,6 +279,7 @@ impl DnsService {
         let mut visible = Visible::of(entry, self);
         let is_expected = |e: &&Entry| self.expected.get(&e.member) == Some(&entry.netns.cookie);
         journal.live().filter(is_expected).for_each(|other| visible.add(other, self));
+        visible.add_domains_of_file(entry, journal);
         self.serve(entry, visible)
     }
 
@@ -360,7 +370,8 @@ impl DnsService {
         // Close the redirects' sockets only after the engine's copies are closed. Closing the last copy of a socket
         // blocks, so that step must not run in the event loop.
         ended.into_iter().for_each(|(_, redirect)| redirect.remove());
-        for (cookie, (visible, entry)) in wanted {
+        for (cookie, (mut visible, entry)) in wanted {
+            visible.add_domains_of_file(entry, journal);
             self.resolv_confs.set_order(cookie, self.server_order(visible.forward));
             if let Some(redirect) = self.redirects.get(&cookie) {
                 redirect.set_forwarding(self.dns.forward && visible.forward);

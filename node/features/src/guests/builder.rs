@@ -104,7 +104,7 @@ impl<K: Kernel> GuestBuilder<K> {
 
     async fn attach(
         &self,
-        GuestNetwork { network, subnet }: &GuestNetwork,
+        GuestNetwork { network, subnet, .. }: &GuestNetwork,
         options: AttachOptions,
     ) -> Result<(), Error> {
         // The attach would create the network again, without its settings.

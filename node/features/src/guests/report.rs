@@ -105,7 +105,7 @@ impl GuestReport<'_> {
             .collect()
     }
 
-    fn changed_subnet(&self, GuestNetwork { network, subnet }: &GuestNetwork) -> Option<String> {
+    fn changed_subnet(&self, GuestNetwork { network, subnet, .. }: &GuestNetwork) -> Option<String> {
         let id = network.id(&self.config.region);
         let current = self.state.journal.live().find(|entry| entry.network == id)?.claim.subnet;
         if subnet.contains(&current) {

@@ -14,8 +14,7 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::access::GuestAccess;
-use super::access::clock_tolerance_s;
+use super::access::{GuestAccess, clock_tolerance_s};
 use super::endpoint;
 use crate::members::attach::web;
 use crate::networks::records::is_removed;
@@ -115,7 +114,8 @@ impl GuestRequest {
                     .hint("`warren networks` lists all networks"));
             };
 
-            let new = GuestNetwork { network: known.written(id), subnet: record.subnet };
+            let domains = record.domains().map(ToString::to_string).collect();
+            let new = GuestNetwork { network: known.written(id), subnet: record.subnet, domains };
             match networks
                 .iter()
                 .find(|other| other.subnet.contains(&new.subnet) || new.subnet.contains(&other.subnet))

@@ -73,6 +73,11 @@ fn a_private_name_never_leads_to_a_public_wildcard() {
         }
         laptop.run("wg-quick down ./shop.conf").ok();
     }
+
+    a.shell("warren network update shop --remove-domain example.com").ok();
+    laptop.run("wg-quick up ./shop.conf").ok();
+    prints(&laptop, "getent ahostsv4 www.example.com", "198.51.100.8");
+    assert_eq!(laptop.run("getent ahosts missing").stdout, "");
 }
 
 /// The laptop is the host here, because only its root has systemd-resolved.

@@ -55,6 +55,9 @@ pub struct GuestNetwork {
     pub network: IdOrName<NetworkId>,
     /// The subnet in the guest's file.
     pub subnet: Ipv4Net,
+    /// The domains that the network listed for that file. 0.8.0 has not stored them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
 }
 
 impl Guest {
