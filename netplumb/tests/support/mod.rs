@@ -62,6 +62,10 @@ impl Netns {
 
     /// Runs a shell script. Returns whether it succeeded, and its output.
     pub fn try_sh(&self, script: &str) -> (bool, String) {
+        if script.contains("sysctl ") {
+            needs::need(&["sysctl"]);
+        }
+
         let script = script.to_owned();
         self.run(move || {
             let output = Command::new("sh").args(["-c", &script]).output().unwrap();

@@ -278,6 +278,10 @@ impl Drop for Shell {
 }
 
 #[cfg(test)]
+#[path = "../../../tests/src/needs.rs"]
+mod needs;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -291,6 +295,7 @@ mod tests {
 
     #[test]
     fn a_destination_may_have_a_port() {
+        needs::need(&["ssh"]);
         for (destination, host) in [
             ("pi@home.example", "home.example"),
             ("pi@home.example:2222", "home.example"),

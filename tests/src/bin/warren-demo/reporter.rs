@@ -108,8 +108,8 @@ impl Reporter {
         self.print(&format!("\nAll {} checks passed.", self.steps));
         if self.simulated > 0 {
             self.print(&format!(
-                "In {} of them, kernel networking was simulated: no packet left a container. For real traffic, run \
-                 this on a\nLinux host as root, or start the container with\n  docker run --cap-add NET_ADMIN --cap-add \
+                "In {} of them, kernel networking was simulated: no packet left a container. The first lines say why.\nA \
+                 container gets real traffic with\n  docker run --cap-add NET_ADMIN --cap-add \
                  SYS_ADMIN --cap-add SYS_PTRACE --device /dev/net/tun …",
                 self.simulated
             ));

@@ -43,6 +43,7 @@ fn the_page_explains_only_edges_of_the_map_and_not_for_other_sites() {
 
 /// Connects twice a second, and sends `kilobytes` kB on each connection.
 fn repeat(client: &Container, to: Ipv4Addr, port: u16, kilobytes: u32) -> Background {
+    process::need(&["busybox"]);
     let send = format!("head -c {kilobytes}000 /dev/zero | busybox nc -w 5 {to} {port}");
     let mut shell = client.netns().command("sh");
     shell
