@@ -2,6 +2,7 @@
 
 mod commands;
 mod demo;
+mod download;
 mod package;
 mod programs;
 pub mod quick_start;

@@ -22,7 +22,10 @@ download() (
 fetch() {
   if command -v curl >/dev/null; then
     curl -fsSL --proto-redir "=https,${1%%:*}" --connect-timeout 20 --speed-time 30 "$1"
-  else
+  elif wget --help 2>&1 | grep -q -e '-T'; then
     wget -q -T 30 -O - "$1"
+  else
+    # The BusyBox of Debian 12 lacks that option, and crashes on it.
+    timeout 600 wget -q -O - "$1"
   fi
 }
