@@ -133,7 +133,9 @@ fn a_guest_expires_and_no_clock_brings_it_back() {
         for host in wrong_hosts {
             calendar.set_error(host, error_s);
         }
-        wait_for_finding(a, ("guest-clock", "alice"), seconds(90));
+        // A host notices a jump of its own clock at once, but reads the others only once a minute.
+        let limit_s = if wrong_hosts[0].name() == a.name() { 30 } else { 90 };
+        wait_for_finding(a, ("guest-clock", "alice"), seconds(limit_s));
         eventually(seconds(10), "the connection is cut", || want(connection.echo(seconds(1)).is_err(), ()));
         wait_for_state(a, "bob", "never-connected");
         if error_s > 0 {
