@@ -204,8 +204,11 @@ fn socket_operations_through_expose_differ_only_as_the_guide_says() {
     let [a, b] = &region(&lab, ["a", "b"], "");
     let client = App::start(a, "client", "client", "").container;
     let ports = String::from_iter((4000..).take(CASES.len()).map(|port| format!(" {port} {port}/udp")));
-    warren(b, &format!("expose -d --network shop api{ports}")).ok();
+    let _echo = tests::clients::traffic::Echo::serve(b.netns(), "b", PORT);
+    warren(b, &format!("expose -d --network shop api {PORT}{ports}")).ok();
     let address = stable(&client, "api");
+    // The name exists while its member is still joining. Connections wait meanwhile, but datagrams are lost.
+    assert_eq!(client.ask_tcp(address, PORT).unwrap(), "b");
 
     std::thread::scope(|scope| {
         for ((name, usual, run), port) in CASES.iter().zip(4000..) {
