@@ -38,4 +38,6 @@ pub use scope::{Scope, ScopeZones};
 pub use server::{Limits, Listener, ListenerContext, Sockets, is_panic_contained};
 pub use stable::StableZone;
 pub use upstreams::{system_upstreams, watch_upstreams};
-pub use zone::{MutableZone, NamedAddresses, PublishedPort, TxtRecord, Zone, ZoneError, ZoneMember};
+pub use zone::{
+    MutableZone, NamedAddresses, Preference, PublishedPort, TxtRecord, Zone, ZoneError, ZoneMember,
+};

@@ -24,7 +24,7 @@ pub(crate) fn member(app: &str, process_type: &str, ordinal: u32, address: [u8; 
         aliases: Vec::new(),
         dotted_names: Vec::new(),
         project: None,
-        unhealthy: false,
+        preference: crate::Preference::Normal,
         process_type: process_type.into(),
         ordinal,
         address: address.into(),

@@ -32,8 +32,8 @@ pub struct ZoneMember {
     pub dotted_names: Vec<String>,
     /// The Compose project. See [`Scope::in_project`](crate::Scope::in_project).
     pub project: Option<String>,
-    /// Whether the member's health check is failing. If so, it is omitted from every name that has a healthy member.
-    pub unhealthy: bool,
+    /// Each name lists only those of its members that have the highest preference.
+    pub preference: Preference,
     /// The process type, such as `web`.
     pub process_type: String,
     /// The ordinal, starting from 1. A member without one has no name of its own.
@@ -48,6 +48,19 @@ pub struct ZoneMember {
     pub txt: TxtRecord,
     /// Whether the member's host is suspect. If so, the member comes last in every answer.
     pub suspect: bool,
+}
+
+/// How likely a call to a member is to succeed, from the least likely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Preference {
+    /// No packets reach its host.
+    Blocked,
+    /// Its health check is failing, or it is leaving.
+    Unhealthy,
+    /// It was healthy when its agent fell silent, and its host still answers.
+    WithoutAgent,
+    /// Nothing is known against it.
+    Normal,
 }
 
 /// Error from building a zone or a scope.
@@ -286,7 +299,7 @@ mod tests {
             aliases: Vec::new(),
             dotted_names: Vec::new(),
             project: None,
-            unhealthy: false,
+            preference: crate::Preference::Normal,
             process_type: process_type.into(),
             ordinal,
             address: Ipv4Addr::new(10, 240, 0, last),

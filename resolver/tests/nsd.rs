@@ -48,7 +48,7 @@ fn members() -> Vec<ZoneMember> {
             aliases: Vec::new(),
             dotted_names: Vec::new(),
             project: None,
-            unhealthy: false,
+            preference: resolver::Preference::Normal,
             process_type: process.into(),
             ordinal: (!n.is_multiple_of(7)).then_some(u32::from(n)),
             address: Ipv4Addr::new(10, 240, (n >> 8) as u8, n as u8),

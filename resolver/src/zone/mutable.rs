@@ -291,8 +291,8 @@ impl MutableZone {
         let mut content = NameContent { is_unlisted, network: self.name.as_ref(), ..NameContent::default() };
         let uses = uses.iter().filter(|(_, name_use)| *name_use != NameUse::Parent);
         let uses = uses.filter_map(|(address, name_use)| Some((self.members.get(address)?, *name_use)));
-        let all_unhealthy = uses.clone().all(|(names, _)| names.member.unhealthy);
-        for (names, name_use) in uses.filter(|(names, _)| all_unhealthy || !names.member.unhealthy) {
+        let highest = uses.clone().map(|(names, _)| names.member.preference).max();
+        for (names, name_use) in uses.filter(|(names, _)| Some(names.member.preference) == highest) {
             content.add(labels, names, name_use);
         }
         content.encode(self.ttl_s, self.name.as_ref().map_or(&self.suffix, |name| &name.suffix))

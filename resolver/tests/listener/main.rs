@@ -63,7 +63,7 @@ fn member(process_type: &str, third: u8, last: u8) -> ZoneMember {
         aliases: Vec::new(),
         dotted_names: Vec::new(),
         project: None,
-        unhealthy: false,
+        preference: resolver::Preference::Normal,
         process_type: process_type.into(),
         ordinal: Some(u32::from(third) << 8 | u32::from(last)),
         address: Ipv4Addr::new(10, 240, third, last),

@@ -70,7 +70,7 @@ fn zone(members: u16) -> Arc<Zone> {
         aliases: Vec::new(),
         dotted_names: Vec::new(),
         project: None,
-        unhealthy: false,
+        preference: resolver::Preference::Normal,
         process_type: if n.is_multiple_of(3) { "worker" } else { "web" }.into(),
         ordinal: (!n.is_multiple_of(5)).then_some(u32::from(n)),
         address: Ipv4Addr::from(0x0af0_0000 + u32::from(n)),

@@ -130,7 +130,7 @@ fn zone(members: u16) -> Zone {
         aliases: Vec::new(),
         dotted_names: Vec::new(),
         project: None,
-        unhealthy: false,
+        preference: resolver::Preference::Normal,
         process_type: "web".into(),
         ordinal: Some(number.into()),
         address: Ipv4Addr::from(0x0af0_0000 + u32::from(number)),

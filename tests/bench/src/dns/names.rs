@@ -99,7 +99,7 @@ pub fn zone() -> Zone {
         aliases: Vec::new(),
         dotted_names: Vec::new(),
         project: None,
-        unhealthy: false,
+        preference: resolver::Preference::Normal,
         process_type: "web".into(),
         ordinal: Some(n % MEMBERS + 1),
         address: Ipv4Addr::from(0x0a00_0001 + n),

@@ -108,7 +108,7 @@ fn serve(netns: &Netns) -> Listener {
         aliases: Vec::new(),
         dotted_names: Vec::new(),
         project: None,
-        unhealthy: false,
+        preference: resolver::Preference::Normal,
         process_type: format!("n{count}"),
         ordinal: Some(n),
         address: address(count, n),

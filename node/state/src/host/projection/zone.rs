@@ -8,7 +8,7 @@ use gossip::View;
 use gossip::id::{AppId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
-use resolver::{TxtRecord, ZoneMember};
+use resolver::{Preference, TxtRecord, ZoneMember};
 
 use super::address6_of;
 use super::network::held;
@@ -24,13 +24,15 @@ pub fn zone_member(
     address: Ipv4Addr,
 ) -> Option<ZoneMember> {
     let (key, host, record) = held(view, ledger, network, ledger.claims(network).address_holder(address)?)?;
-    let is_last_resort = match Readiness::of(view, host, record) {
+    let preference = match Readiness::of(view, host, record) {
         Readiness::Released | Readiness::HostDown | Readiness::HostDrained | Readiness::Joining => {
             return None;
         }
-        Readiness::Drained | Readiness::Stopping | Readiness::Pending | Readiness::Unhealthy => true,
+        Readiness::Drained | Readiness::Stopping | Readiness::Pending | Readiness::Unhealthy => {
+            Preference::Unhealthy
+        }
         // The replicas of a database find each other by name before any of them is ready.
-        Readiness::Starting | Readiness::Serving => false,
+        Readiness::Starting | Readiness::Serving => Preference::Normal,
     };
 
     let ports = record.ports().map(|port| resolver::PublishedPort {
@@ -50,7 +52,7 @@ pub fn zone_member(
         aliases: aliases.map(|(name, app)| (name.to_string(), app.to_string())).collect(),
         dotted_names: dotted_names.map(ToString::to_string).collect(),
         project: record.discovery.project.as_ref().map(ToString::to_string),
-        unhealthy: is_last_resort,
+        preference,
         process_type: record.process_type.to_string(),
         ordinal: record.ordinal.filter(|_| !ledger.has_lost_ordinal(&key, record)),
         address: record.address,
@@ -85,7 +87,7 @@ pub fn fingerprint(member: &ZoneMember) -> u64 {
         hash.update((label.len() as u64).to_le_bytes());
         hash.update(label);
     }
-    hash.update([u8::from(member.unhealthy)]);
+    hash.update([u8::from(member.preference != Preference::Normal)]);
     hash.update(member.ordinal.unwrap_or_default().to_le_bytes());
     hash.update(member.address.octets());
     hash.update(member.address6.unwrap_or(Ipv6Addr::UNSPECIFIED).octets());
