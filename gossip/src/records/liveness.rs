@@ -15,14 +15,14 @@ pub enum Liveness {
     Restarting,
     /// Its heartbeat is overdue. DNS lists its members last.
     Suspect,
-    /// No heartbeats. Its members are not in DNS; their tunnels and addresses are kept.
+    /// No heartbeats. Its members are in DNS only while its tunnel answers; their tunnels and addresses are kept.
     Dead,
-    /// Dead for a long time. Its tunnels are removed; its claims are retained.
+    /// Dead for a long time. Its tunnels are removed unless they have answered lately; its claims are retained.
     Expired,
 }
 
 impl Liveness {
-    /// Whether DNS lists the host's members.
+    /// Whether the host's agent is heard, or is expected to be soon.
     pub fn is_up(self) -> bool {
         matches!(self, Liveness::Alive | Liveness::Restarting | Liveness::Suspect)
     }

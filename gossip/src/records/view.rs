@@ -98,6 +98,17 @@ pub enum RecordSource {
     Disk,
 }
 
+/// Whether packets from this host reach another host's containers. That needs no agent there, unless a link carries them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TunnelState {
+    /// No probe has a result that matters.
+    Unknown,
+    /// Probes are answered.
+    Answers,
+    /// Probes are lost.
+    Silent,
+}
+
 /// One host. Equality ignores `source`, because other agents may have received the same records another way.
 #[derive(Debug, Clone)]
 pub struct Host {
@@ -111,6 +122,8 @@ pub struct Host {
     pub liveness: Liveness,
     /// When it stopped being [up](Liveness::is_up).
     pub down_since: Option<Instant>,
+    /// Gossip leaves this unknown. The agent fills it in from its probes.
+    pub tunnel: TunnelState,
     /// How this version of the records arrived.
     pub source: RecordSource,
     /// Its records. Views share them until they change.
@@ -118,6 +131,11 @@ pub struct Host {
 }
 
 impl Host {
+    /// Whether its members are peers in this host's kernel. They outlast its expiry while its tunnel is still probed.
+    pub fn has_datapath(&self) -> bool {
+        self.liveness != Liveness::Expired || self.tunnel != TunnelState::Unknown
+    }
+
     /// Its certificate.
     pub fn certificate(&self) -> Option<CertificateDer<'static>> {
         self.records.seal.as_ref()?.certificate()
@@ -181,6 +199,7 @@ impl PartialEq for Host {
     fn eq(&self, other: &Self) -> bool {
         (self.generation, self.version, self.address, self.liveness, self.down_since)
             == (other.generation, other.version, other.address, other.liveness, other.down_since)
+            && self.tunnel == other.tunnel
             && (Arc::ptr_eq(&self.records, &other.records) || self.records == other.records)
     }
 }
@@ -305,14 +324,14 @@ impl View {
             .filter(|(_, host)| host.records.host.issues && host.liveness != Liveness::Expired)
     }
 
-    /// The hosts that are up, and whose members can therefore appear in DNS.
+    /// The hosts whose agents are up.
     pub fn hosts_up(&self) -> impl Iterator<Item = (&HostId, &Host)> {
         self.hosts.iter().filter(|(_, host)| host.liveness.is_up())
     }
 
-    /// The members of all unexpired hosts, including released members.
+    /// The members of all hosts that have a datapath, including released members.
     pub fn members(&self) -> impl Iterator<Item = (&HostId, Liveness, &NetworkId, &MemberId, &MemberRecord)> {
-        self.hosts.iter().filter(|(_, host)| host.liveness != Liveness::Expired).flat_map(|(id, host)| {
+        self.hosts.iter().filter(|(_, host)| host.has_datapath()).flat_map(|(id, host)| {
             host.records
                 .members
                 .iter()

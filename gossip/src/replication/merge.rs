@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::id::{HostId, MemberId, NetworkId, Region};
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::owner::Owner;
-use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, View, ago};
+use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, TunnelState, View, ago};
 use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
 
@@ -457,6 +457,7 @@ impl ViewBuilder {
             address: accepted.address,
             liveness: if is_own { Liveness::Alive } else { track.tracker.liveness() },
             down_since: if is_own { None } else { track.tracker.down_since() },
+            tunnel: TunnelState::Unknown,
             source: accepted.source,
             records: accepted.records.clone(),
         };

@@ -38,8 +38,8 @@ pub fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = (&HostI
 /// The hosts of a network whose agents know neither rules nor stable addresses.
 pub fn old_hosts(view: &View, network: NetworkId) -> Option<String> {
     // This host's own records may not be sealed yet, but they have a version.
-    let old = hosts_of(view, network)
-        .filter(|(_, host)| host.liveness != Liveness::Expired && !host.supports(Ability::Rules));
+    let old =
+        hosts_of(view, network).filter(|(_, host)| host.has_datapath() && !host.supports(Ability::Rules));
     let old: Vec<&str> = old.map(|(host, _)| host.as_str()).collect();
     (!old.is_empty()).then(|| old.join(", "))
 }
@@ -66,7 +66,7 @@ pub async fn ask_hosts<T, R>(
 where
     R: HostRequest<Response = Result<T, String>> + Sync,
 {
-    hosts.retain(|_, host| host.liveness != Liveness::Expired);
+    hosts.retain(|_, host| host.has_datapath());
     let ask = |(id, host): (HostId, Host)| async move {
         let response = match host.liveness {
             Liveness::Dead | Liveness::Restarting => Err(format!("its agent is {}", host.liveness.as_str())),

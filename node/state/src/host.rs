@@ -13,6 +13,7 @@ pub mod limit;
 pub mod model;
 pub mod policy;
 pub mod projection;
+mod tunnels;
 mod update;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -31,6 +32,7 @@ pub use event::rfc3339;
 pub use event::{Event, EventKind};
 pub use event_log::EventLog;
 pub use facts::HostFacts;
+pub use tunnels::TunnelStates;
 
 use self::allocation::Resources;
 use self::conflicts::Conflicts;
@@ -61,7 +63,7 @@ pub struct HostState {
     pub clock_compared_s: i64,
     /// This host's members and networks. All other state about them is derived from the journal.
     pub journal: Arc<Journal>,
-    /// The region's records as gossip has merged them.
+    /// The region's records as gossip has merged them, with the states of the tunnels.
     pub gossiped: Arc<View>,
     /// The same, with this host's current records instead of the published ones, and without late claims.
     pub view: Arc<View>,
@@ -83,6 +85,7 @@ pub struct HostState {
     pub events: EventLog,
     /// The agent's counters.
     pub metrics: Arc<Metrics>,
+    tunnels: TunnelStates,
     own: OwnRecords,
     /// Whether an input has changed since the last update.
     is_outdated: bool,
@@ -151,6 +154,7 @@ impl HostState {
         metrics: Arc<Metrics>,
         now: Instant,
     ) -> HostState {
+        let tunnels = tunnels::stored(&journal);
         HostState {
             now,
             resources: Resources::new(here.host.clone(), here.limit.clone(), settings.timings, now),
@@ -161,7 +165,8 @@ impl HostState {
             clock: ClockStanding::Unknown,
             clock_compared_s: 0,
             journal: Arc::new(journal),
-            gossiped: Arc::new(saved_view),
+            gossiped: tunnels::applied(Arc::new(saved_view), &tunnels),
+            tunnels,
             view: Arc::default(),
             conflicts: Conflicts::default(),
             desired: DesiredKernel::default(),
@@ -189,7 +194,22 @@ impl HostState {
 
     /// Takes a new view from gossip.
     pub fn set_gossiped(&mut self, view: Arc<View>) {
-        (self.gossiped, self.is_outdated) = (view, true);
+        self.gossiped = tunnels::applied(view, &self.tunnels);
+        self.is_outdated = true;
+    }
+
+    /// Takes the latest results of the tunnel probes.
+    pub fn set_tunnels(&mut self, states: TunnelStates) {
+        if states != self.tunnels {
+            self.gossiped = tunnels::replaced(self.gossiped.clone(), &self.tunnels, &states);
+            self.tunnels = states;
+            self.is_outdated = true;
+        }
+
+        let without_agent = tunnels::worth_storing(&self.gossiped, &self.tunnels);
+        if without_agent != self.journal.host.paths.without_agent {
+            self.journal_mut().host.paths.without_agent = without_agent;
+        }
     }
 
     /// Notes that this host has joined, is still trying to, or was expelled.

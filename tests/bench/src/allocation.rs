@@ -151,6 +151,7 @@ fn region(networks: &[NetworkId]) -> View {
             address: (Ipv4Addr::new(192, 0, 2, 1), 1).into(),
             liveness: Liveness::Alive,
             down_since: None,
+            tunnel: gossip::view::TunnelState::Unknown,
             source: RecordSource::Push,
             records: Arc::new(records),
         };

@@ -312,6 +312,7 @@ mod tests {
                 address: ([192, 0, 2, 2], port).into(),
                 liveness,
                 down_since,
+                tunnel: crate::view::TunnelState::Unknown,
                 source: RecordSource::Gossip,
                 records: Arc::new(records),
             };

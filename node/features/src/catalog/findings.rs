@@ -60,6 +60,10 @@ impl ListingAdvice {
             Omission::Unready(readiness) => {
                 ListingAdvice::new(readiness.explained(), format!("see `warren ps -o wide` on {host}"))
             }
+            Omission::LastResort => ListingAdvice::new(
+                format!("the agent or the tunnel of {host} is silent, so its replicas get the requests"),
+                "run `warren status`",
+            ),
             Omission::AddressLost => ListingAdvice::new(
                 "it has lost its address in a conflict",
                 format!("if this lasts, run `warren status` on {host}"),

@@ -9,7 +9,7 @@ use gossip::id::{AppId, HostId, IdOrName, NetworkId};
 use gossip::record::{MemberRecord, MemberState, NetworkRecord};
 use node_state::host::allocation::{Ledger, MemberKey};
 use node_state::host::model::RuntimeLabels;
-use node_state::host::projection::Readiness;
+use node_state::host::projection::{HostReach, Readiness};
 
 use super::description::{ContainerDescription, HealthStatus, Withholding};
 use super::sources::{LabelSource, SourceFault};
@@ -52,6 +52,8 @@ pub(super) struct ListedEndpoint {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Omission {
     Unready(Readiness),
+    /// Its agent or its tunnel is silent, and a replica is better off.
+    LastResort,
     /// Its address belongs to another member, or to no member at all.
     AddressLost,
     /// Its host has not described it.
@@ -68,6 +70,7 @@ struct CatalogMember<'a> {
     key: MemberKey,
     record: &'a MemberRecord,
     readiness: Readiness,
+    reach: HostReach,
     containers: &'a [Arc<ContainerDescription>],
 }
 
@@ -144,6 +147,7 @@ impl Listing {
                     key: MemberKey::new(id, *network, member),
                     record,
                     readiness: Readiness::of(view, host, record),
+                    reach: HostReach::of(view, host),
                     containers: description.map_or(&[], |description| &description.containers),
                 });
             }
@@ -171,6 +175,9 @@ impl Listing {
             | Readiness::HostDown
             | Readiness::Released => return Err(Omission::Unready(member.readiness)),
         };
+        if member.has_better_replica(all) {
+            return Err(Omission::LastResort);
+        }
         if member.containers.is_empty() {
             return Err(if member.record.discovery.exposed {
                 Omission::Unlabelled
@@ -262,6 +269,23 @@ impl CatalogMember<'_> {
                 matches!(member.readiness, Readiness::Serving | Readiness::Starting | Readiness::Joining);
         }
         has_successor
+    }
+
+    /// Whether a replica with the same routes is more likely to answer. Each host may have its own routes for one app.
+    fn has_better_replica(&self, all: &[CatalogMember<'_>]) -> bool {
+        if self.reach == HostReach::Normal {
+            return false;
+        }
+
+        let mut better = all.iter().filter(|member| member.reach > self.reach && member.is_routed());
+        better.any(|member| member.is_replica_of(self) && self.routes().is_subset(&member.routes()))
+    }
+
+    /// The rules of its Traefik routers.
+    fn routes(&self) -> BTreeSet<&str> {
+        let labels = self.containers.iter().flat_map(|container| container.labels.iter());
+        let rules = labels.filter(|(key, _)| key.starts_with("traefik.") && key.ends_with(".rule"));
+        rules.map(|(_, rule)| &**rule).collect()
     }
 
     fn is_replica_of(&self, other: &CatalogMember<'_>) -> bool {

@@ -187,8 +187,9 @@ impl KeyRotation {
             let (now_ms, journal) =
                 self.handle.change(|local| (local.events.now_ms(), local.journal.clone())).await?;
             let age = |e: &Entry| Duration::from_millis(now_ms.saturating_sub(e.key_since_ms));
-            let old: Vec<&Entry> =
+            let mut old: Vec<&Entry> =
                 journal.live().filter(|e| e.state == MemberState::Ready && age(e) >= age_max).collect();
+            old.retain(|entry| !self.has_expired_peers(entry));
             let names = DisplayNames::new(old.iter().copied());
             for (member, rotated) in self.rotate(old.iter().map(|e| e.member.clone()).collect()).await {
                 if let Err(error) = rotated {
@@ -197,6 +198,13 @@ impl KeyRotation {
                 }
             }
         }
+    }
+
+    /// Whether a member still talks to an expired host. That host would never learn a new key.
+    fn has_expired_peers(&self, entry: &Entry) -> bool {
+        let view = self.handle.state.borrow().gossiped.clone();
+        hosts_in(&view, &self.handle.host, entry.network)
+            .any(|(_, host)| host.liveness == Liveness::Expired && host.has_datapath())
     }
 
     /// Replaces the keys that were in use while the clock was ahead. A WireGuard handshake carries the time, and the

@@ -7,6 +7,7 @@ mod display_names;
 mod filtering;
 mod hidden_names;
 mod network;
+mod reach;
 mod readiness;
 mod stable_name;
 mod zone;
@@ -19,6 +20,7 @@ pub use self::hidden_names::HiddenNames;
 pub use self::network::{
     Inputs, NetworkUpdate, PeerRecords, ProjectedNetwork, project_network, update_network,
 };
+pub use self::reach::HostReach;
 pub use self::readiness::{ListedFlags, Readiness};
 pub use self::stable_name::StableName;
 pub use self::zone::{fingerprint, serial, zone_member};

@@ -174,6 +174,7 @@ impl HostState {
             address: self.settings.advertise,
             liveness: gossip::Liveness::Alive,
             down_since: None,
+            tunnel: gossip::view::TunnelState::Unknown,
             source: gossip::view::RecordSource::Gossip,
             records,
         };

@@ -88,6 +88,7 @@ impl TestRegion {
                 address: "192.0.2.1:1".parse().unwrap(),
                 liveness: Liveness::Alive,
                 down_since: None,
+                tunnel: gossip::view::TunnelState::Unknown,
                 source: RecordSource::Push,
                 records: Arc::new(records),
             }

@@ -10,7 +10,7 @@ use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::liveness::Liveness;
 use gossip::record::{COUNTER_MAX, MemberRecord, MemberState, NetworkRecord};
-use gossip::view::{Host, HostChange, HostRecords, VanishedMember};
+use gossip::view::{Host, HostChange, HostRecords, TunnelState, VanishedMember};
 
 use super::MemberKey;
 use super::changed_networks::ChangedNetworks;
@@ -257,6 +257,7 @@ impl Ledger {
 #[derive(PartialEq)]
 struct LedgerHost {
     liveness: Liveness,
+    tunnel: TunnelState,
     expired_since: Option<tokio::time::Instant>,
     tunnel_endpoint: (std::net::IpAddr, u16),
     is_remote: bool,
@@ -268,6 +269,7 @@ impl LedgerHost {
     fn of(host: Option<&Host>) -> Option<LedgerHost> {
         host.map(|host| LedgerHost {
             liveness: host.liveness,
+            tunnel: host.tunnel,
             expired_since: expired_since(host),
             tunnel_endpoint: (host.records.host.vtep, host.records.host.port),
             is_remote: host.is_remote(),
@@ -278,7 +280,7 @@ impl LedgerHost {
 }
 
 fn expired_since(host: &Host) -> Option<tokio::time::Instant> {
-    host.down_since.filter(|_| host.liveness == Liveness::Expired)
+    host.down_since.filter(|_| !host.has_datapath())
 }
 
 /// The claim of a member record. None if the member was released and its host has expired: the cool-down is over.

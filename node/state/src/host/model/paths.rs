@@ -1,6 +1,6 @@
 //! What this host has found out about its paths. It is stored, so that a restart changes no path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use gossip::id::HostId;
@@ -24,6 +24,9 @@ pub struct LearnedPaths {
     /// Where this host last had a direct link to each host that only a relay can find.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub former: BTreeMap<HostId, SocketAddr>,
+    /// The hosts whose containers answer although their agent is down.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub without_agent: BTreeSet<HostId>,
 }
 
 impl LearnedPaths {

@@ -12,12 +12,13 @@ use gossip::View;
 use gossip::id::{AppId, Name, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
-use gossip::view::Host;
+use gossip::view::{Host, TunnelState};
 use netplumb::tables::{Balancer, Destination};
 use resolver::StableZone;
 use tokio::time::Instant;
 
 use super::network::PeerRecords;
+use super::reach::HostReach;
 use super::readiness::Readiness;
 use super::stable_name::StableName;
 use crate::host::allocation::{ChangedMembers, MemberKey};
@@ -72,7 +73,9 @@ struct Backend {
 enum Rank {
     Leaving,
     Joining,
+    Blocked,
     Doubtful,
+    WithoutAgent,
     Ready,
 }
 
@@ -98,7 +101,7 @@ impl BalancedName {
 
 impl Rank {
     fn of(view: &View, host: &Host, record: &MemberRecord) -> Rank {
-        let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead);
+        let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead | Liveness::Expired);
 
         match Readiness::of(view, host, record) {
             Readiness::Released
@@ -107,7 +110,9 @@ impl Rank {
             | Readiness::Drained
             | Readiness::Stopping => Rank::Leaving,
             Readiness::Joining => Rank::Joining,
+            _ if HostReach::of(view, host) == HostReach::Blocked => Rank::Blocked,
             Readiness::Pending | Readiness::Unhealthy | Readiness::Starting => Rank::Doubtful,
+            Readiness::Serving if is_suspect && host.tunnel == TunnelState::Answers => Rank::WithoutAgent,
             Readiness::Serving if is_suspect => Rank::Doubtful,
             Readiness::Serving => Rank::Ready,
         }
@@ -345,7 +350,7 @@ impl BalancedNetwork {
     ) {
         let destinations = |name: &BalancedName| {
             let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
-            let best = members.clone().map(|(_, of)| of.rank).fold(Rank::Doubtful, Ord::max);
+            let best = members.clone().map(|(_, of)| of.rank).fold(Rank::Blocked, Ord::max);
             let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.rank == best));
             // The oldest first, so that a restarted agent finds much the same order.
             chosen.sort_by_key(|(_, of)| of.record.counter);

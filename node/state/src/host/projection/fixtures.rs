@@ -80,6 +80,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
             address: "192.0.2.1:1".parse().unwrap(),
             liveness: *standing,
             down_since: (!standing.is_up()).then(tokio::time::Instant::now),
+            tunnel: gossip::view::TunnelState::Unknown,
             source: gossip::view::RecordSource::Gossip,
             records: Arc::new(records),
         };

@@ -3,11 +3,12 @@
 use std::fmt;
 
 use gossip::View;
-use gossip::liveness::Liveness;
 use gossip::record::{Discovery, MemberRecord, MemberState};
 use gossip::view::Host;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::HostReach;
 
 /// Whether a member should get connections. The first value that applies is the member's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -38,12 +39,9 @@ pub enum Readiness {
 impl Readiness {
     /// The readiness of a member on `host`.
     pub fn of(view: &View, host: &Host, record: &MemberRecord) -> Readiness {
-        // The hosts that an isolated host calls dead are probably up.
-        let is_host_up = host.liveness.is_up() || (view.isolated && host.liveness == Liveness::Dead);
-
         if record.state == MemberState::Released {
             Readiness::Released
-        } else if !is_host_up {
+        } else if HostReach::of(view, host) == HostReach::Down {
             Readiness::HostDown
         } else if host.records.host.draining {
             Readiness::HostDrained

@@ -10,9 +10,9 @@ use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
 use resolver::{Preference, TxtRecord, ZoneMember};
 
-use super::address6_of;
 use super::network::held;
 use super::readiness::Readiness;
+use super::{HostReach, address6_of};
 use crate::host::allocation::{Ledger, MemberKey};
 
 /// The member to publish in DNS for an address, if it has a holder that belongs there. A member that lost its ordinal has no
@@ -24,13 +24,16 @@ pub fn zone_member(
     address: Ipv4Addr,
 ) -> Option<ZoneMember> {
     let (key, host, record) = held(view, ledger, network, ledger.claims(network).address_holder(address)?)?;
+    let reach = HostReach::of(view, host);
     let preference = match Readiness::of(view, host, record) {
         Readiness::Released | Readiness::HostDown | Readiness::HostDrained | Readiness::Joining => {
             return None;
         }
+        _ if reach == HostReach::Blocked => Preference::Blocked,
         Readiness::Drained | Readiness::Stopping | Readiness::Pending | Readiness::Unhealthy => {
             Preference::Unhealthy
         }
+        _ if reach == HostReach::WithoutAgent => Preference::WithoutAgent,
         // The replicas of a database find each other by name before any of them is ready.
         Readiness::Starting | Readiness::Serving => Preference::Normal,
     };
