@@ -153,6 +153,9 @@ pub trait Kernel: Send + Sync + 'static {
     /// result, not an error.
     fn echo(&self, request: &EchoRequest) -> impl Future<Output = Result<EchoResult, Error>> + Send;
 
+    /// Runs these probes at the same time, on one thread. Returns a result for each, in their order.
+    fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> impl Future<Output = Vec<TunnelReply>> + Send;
+
     /// Number of echo requests that a member's binding namespace has received.
     ///
     /// Errors: [`Error::Missing`] if there is no such namespace.
@@ -278,6 +281,10 @@ impl<K: Kernel> Kernel for Arc<K> {
         (**self).echo(request)
     }
 
+    fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> impl Future<Output = Vec<TunnelReply>> + Send {
+        (**self).probe_tunnels(probes)
+    }
+
     fn echo_requests_received(&self, member: &str) -> impl Future<Output = Result<u64, Error>> + Send {
         (**self).echo_requests_received(member)
     }
@@ -310,9 +317,6 @@ pub struct EchoRequest {
 pub enum EchoSource {
     /// A member's binding namespace: tests bridge and VXLAN. The remote binding namespace replies.
     Binding(String),
-    /// The same with UDP, which WireGuard sends and which a network card may treat differently. The request is a
-    /// datagram to a closed port, and the reply is the ICMP error. The kernel sends a peer about one per second.
-    BindingUdp(String),
     /// A container: tests WireGuard too. The remote container replies.
     Container(NetnsRef),
 }
@@ -326,6 +330,37 @@ pub enum EchoResult {
     Timeout,
     /// This host or a router rejected the packet. Contains the reason.
     Failed(String),
+}
+
+/// A test of the tunnel to one host, which that host's kernel answers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TunnelProbe {
+    /// The members to try, in turn.
+    pub pairs: Vec<ProbePair>,
+    /// How long to keep trying.
+    pub timeout: Duration,
+}
+
+/// Two members of a network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbePair {
+    /// The member on this host.
+    pub from: String,
+    /// The address of the other one.
+    pub to: Ipv4Addr,
+}
+
+/// The result of a tunnel probe, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TunnelReply {
+    /// No socket could be opened, which says nothing about the other host.
+    NotSent,
+    /// All packets were lost.
+    Lost,
+    /// Only a ping was answered: a network card damages UDP, or the other kernel limits its ICMP errors.
+    PingOnly,
+    /// A datagram arrived, as WireGuard's would.
+    Udp,
 }
 
 /// How a caller names a container's namespace.

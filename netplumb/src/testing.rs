@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::error::Error;
 use crate::kernel::{
     Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
-    Traffic,
+    Traffic, TunnelProbe, TunnelReply,
 };
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwork};
 use crate::model::op::{ContainerChange, Op};
@@ -388,6 +388,11 @@ impl Kernel for MemoryKernel {
     }
 
     /// No packets are simulated, so there is never a reply.
+    /// This kernel carries no packets.
+    async fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> Vec<TunnelReply> {
+        vec![TunnelReply::NotSent; probes.len()]
+    }
+
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
         let host = self.host();
         if let EchoSource::Container(netns) = &request.source {

@@ -16,6 +16,7 @@ mod route;
 mod search;
 mod socket;
 mod tiebreaks;
+mod tunnel_probe;
 mod underlay;
 mod watch;
 mod wireguard;
@@ -50,7 +51,7 @@ use crate::engine::EngineClient;
 use crate::error::Error;
 use crate::kernel::{
     Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
-    Traffic,
+    Traffic, TunnelProbe, TunnelReply,
 };
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
@@ -334,6 +335,11 @@ impl Kernel for NetlinkKernel {
         self.in_container(netns, "abort a connection", move || peers::abort(&aborted)).await
     }
 
+    async fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> Vec<TunnelReply> {
+        let unsent = vec![TunnelReply::NotSent; probes.len()];
+        self.blocking(move |host| Ok(tunnel_probe::run(host, &probes))).await.unwrap_or(unsent)
+    }
+
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
         let request = request.clone();
         self.blocking(move |host| host.echo(&request)).await
@@ -361,13 +367,6 @@ impl Host {
             EchoSource::Binding(member) => {
                 let binding = self.open_namespace(&binding_name(member))?;
                 netns::enter(binding.as_fd(), ping).and_then(|answered| answered)
-            }
-            EchoSource::BindingUdp(member) => {
-                let binding = self.open_namespace(&binding_name(member))?;
-                netns::enter(binding.as_fd(), || {
-                    echo::udp_echo(request.destination, request.packet_bytes, request.timeout)
-                })
-                .and_then(|answered| answered)
             }
             EchoSource::Container(netns) => netns.enter(ping)?,
         };

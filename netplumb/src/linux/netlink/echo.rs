@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read as _};
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use crate::kernel::EchoResult;
 const IP_HEADER: usize = 20;
 /// ICMP echo header, in bytes.
 const ICMP_HEADER: usize = 8;
-const UDP_HEADER: usize = 8;
 /// The port of all UDP probes inside VXLAN (RFC 863). It is closed in binding namespaces.
 pub(super) const DISCARD_PORT: u16 = 9;
 const ECHO_REPLY: u8 = 0;
@@ -56,25 +55,6 @@ pub(crate) fn echo(to: Ipv4Addr, packet_bytes: u32, bound: Duration) -> io::Resu
     }
 }
 
-/// Sends a datagram of `packet_bytes`, including the IP header, to a closed port, and waits for "port unreachable".
-///
-/// Errors: the socket cannot be opened.
-pub(crate) fn udp_echo(to: Ipv4Addr, packet_bytes: u32, bound: Duration) -> io::Result<EchoResult> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_read_timeout(Some(bound))?;
-    let payload = vec![0; (packet_bytes as usize).saturating_sub(IP_HEADER + UDP_HEADER)];
-
-    let started = Instant::now();
-    let sent = socket.connect((to, DISCARD_PORT)).and_then(|()| socket.send(&payload));
-    Ok(match sent.and_then(|_| socket.recv(&mut [0])) {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => EchoResult::Timeout,
-        Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
-            EchoResult::Failed(error.to_string())
-        }
-        _ => EchoResult::Reply(started.elapsed()),
-    })
-}
-
 /// Number of echo requests that the namespace has received.
 pub(crate) fn requests_received() -> io::Result<u64> {
     let table = fs::read_to_string("/proc/thread-self/net/snmp")?;
@@ -89,7 +69,7 @@ fn requests_of(table: &str) -> u64 {
     pairs.find(|(name, _)| *name == "InEchos").and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
 }
 
-fn request(identifier: u16, packet_bytes: usize) -> Vec<u8> {
+pub(super) fn request(identifier: u16, packet_bytes: usize) -> Vec<u8> {
     let mut message = vec![0; packet_bytes.saturating_sub(IP_HEADER).max(ICMP_HEADER)];
     message[0] = ECHO_REQUEST;
     message[4..6].copy_from_slice(&identifier.to_be_bytes());
@@ -100,7 +80,7 @@ fn request(identifier: u16, packet_bytes: usize) -> Vec<u8> {
 
 /// Whether `packet` is the reply to our request. A raw socket receives all ICMP messages in the namespace, including
 /// their IP headers.
-fn answers(packet: &[u8], identifier: u16) -> bool {
+pub(super) fn answers(packet: &[u8], identifier: u16) -> bool {
     let header = packet.first().map_or(0, |first| usize::from(first & 0x0f) * 4);
     let Some(message) = packet.get(header..) else { return false };
     message.len() >= ICMP_HEADER && message[0] == ECHO_REPLY && message[4..6] == identifier.to_be_bytes()

@@ -1,112 +1,174 @@
-//! Probes the tunnels to hosts that share a network with this one. Gossip routes around a broken path, so two agents
-//! may respond to each other even though their containers cannot communicate.
+//! Probes the tunnels to hosts that share a network with this one. Heartbeats do not say whether calls arrive: gossip
+//! routes around a broken path, and containers outlive their agent.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod outages;
+mod schedule;
+mod targets;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use gossip::id::HostId;
-use gossip::liveness::Liveness;
-use netplumb::kernel::{EchoSource, Kernel};
+use gossip::{Liveness, Timings, View};
+use netplumb::kernel::{Kernel, TunnelProbe, TunnelReply};
 use node_agent::{Handle, interval};
 use node_state::error::Error;
-use node_state::host::EventKind;
-use rand::seq::IteratorRandom as _;
+use node_state::host::{EventKind, TunnelStates};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::echoes::{Echoes, FIRST_TIMEOUT, ProbeRequest, SMALL, probe_targets};
+pub(super) use self::outages::Tunnels;
 
-/// How many hosts are probed at once, in addition to those that did not respond last time.
-const PROBED_MAX: usize = 8;
-/// The maximum number of unresponsive hosts that are probed again at once. Each probe blocks a thread.
-const SILENT_PROBED_MAX: usize = 32;
+use self::outages::TunnelChange;
+use self::schedule::ProbeSchedule;
+use self::targets::TunnelTargets;
 
-/// The results of the latest tunnel probes.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Tunnels {
-    /// Hosts that do not respond to probes.
-    pub(super) silent: BTreeMap<HostId, Silence>,
+/// A kernel sends each peer one ICMP error a second.
+const TICK_MIN: Duration = Duration::from_secs(1);
+/// How many batches of probes run at a time. Each blocks a thread.
+const BATCHES_MAX: usize = 8;
+
+struct TunnelProber {
+    handle: Handle,
+    timings: Timings,
+    /// The view in which the targets were found.
+    view: Arc<View>,
+    targets: TunnelTargets,
+    schedule: ProbeSchedule,
+    /// What the host's state was last told. None if the view has changed since.
+    published: Option<TunnelStates>,
+    report: watch::Sender<Tunnels>,
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Silence {
-    since: Instant,
-    is_reported: bool,
-}
-
-/// A change to report.
-#[derive(Debug, PartialEq, Eq)]
-enum TunnelChange {
-    Down(HostId),
-    Up(HostId),
-}
-
-impl Tunnels {
-    /// The hosts whose tunnel was reported as down, each with the time of the first failed probe.
-    pub(super) fn broken(&self) -> BTreeMap<HostId, Instant> {
-        let broken = self.silent.iter().filter(|(_, silence)| silence.is_reported);
-        broken.map(|(host, silence)| (host.clone(), silence.since)).collect()
-    }
-
-    /// Records which hosts responded. A tunnel is reported as down once its probes have been failing for `tolerance`.
-    fn record(
-        &mut self,
-        probed: Vec<(HostId, bool)>,
-        now: Instant,
-        tolerance: Duration,
-    ) -> Vec<TunnelChange> {
-        let mut changes = Vec::new();
-        for (host, responds) in probed {
-            if responds {
-                let silence = self.silent.remove(&host);
-                changes.extend(silence.filter(|silence| silence.is_reported).map(|_| TunnelChange::Up(host)));
-                continue;
-            }
-            let silence =
-                self.silent.entry(host.clone()).or_insert(Silence { since: now, is_reported: false });
-            if !silence.is_reported && now >= silence.since + tolerance {
-                silence.is_reported = true;
-                changes.push(TunnelChange::Down(host));
-            }
-        }
-        changes
-    }
-}
-
-/// Regularly probes some of the live hosts that share a network with this one, and reports tunnels that are down or up
-/// again.
+/// Keeps the states of the tunnels current, and reports those that are down or up again.
 pub(super) async fn probe_tunnels<K: Kernel>(
     handle: Handle,
     kernel: Arc<K>,
     report: watch::Sender<Tunnels>,
 ) -> Result<(), Error> {
-    let detection = handle.change(|local| local.settings.timings.detection).await?;
-    let (mut tick, mut tunnels) = (interval(2 * detection), Tunnels::default());
+    let timings = handle.change(|local| local.settings.timings).await?;
+    let schedule =
+        ProbeSchedule::new(&timings, &handle.snapshot().journal.host.paths.without_agent, Instant::now());
+    let mut states = handle.state.clone();
+    let mut seen = states.borrow().view.clone();
+    let mut tick = interval(TICK_MIN.max(timings.silence_min / 2));
+    let mut batches = FuturesUnordered::new();
+    let mut prober = TunnelProber {
+        handle,
+        timings,
+        view: Arc::default(),
+        targets: TunnelTargets::new(),
+        schedule,
+        published: None,
+        report,
+    };
+
     loop {
-        tick.tick().await;
-        let view = handle.state.borrow().view.clone();
-        let targets = probe_targets(&view, &handle.host);
-        let shared: BTreeMap<&HostId, ProbeRequest> = targets
-            .filter(|(_, h, _)| matches!(h.liveness, Liveness::Alive | Liveness::Suspect))
-            .map(|(host, _, probe)| (host, probe))
-            .collect();
-        // Ignore dead hosts and hosts without a shared network: their silence does not indicate a broken tunnel.
-        tunnels.silent.retain(|host, _| shared.contains_key(host));
-        let drawn = shared.keys().copied().sample(&mut rand::rng(), PROBED_MAX);
-        let silent = tunnels.silent.keys().sample(&mut rand::rng(), SILENT_PROBED_MAX);
-        let probed: BTreeSet<&HostId> = drawn.into_iter().chain(silent).collect();
-        let probes: Vec<(HostId, ProbeRequest)> =
-            probed.into_iter().filter_map(|host| Some((host.clone(), shared.get(host)?.clone()))).collect();
-        let probe = async |(host, probe): (HostId, ProbeRequest)| {
-            let from = EchoSource::BindingUdp(probe.member.to_string());
-            let echoes = Echoes { kernel: &kernel, from, to: probe.to };
-            let timeout = FIRST_TIMEOUT + handle.allowance(&host);
-            (host, echoes.send(SMALL, timeout).await.arrived())
-        };
-        let probed = futures::future::join_all(probes.into_iter().map(probe)).await;
-        let changes = tunnels.record(probed, Instant::now(), 5 * detection);
-        report.send_replace(tunnels.clone());
+        let mut is_tick = false;
+        tokio::select! {
+            _ = tick.tick() => is_tick = true,
+            Some(replies) = batches.next() => prober.record(replies).await?,
+            Ok(()) = states.changed() => {
+                let before = std::mem::replace(&mut seen, states.borrow_and_update().view.clone());
+                if !has_new_liveness(&before, &seen) {
+                    continue;
+                }
+            }
+        }
+
+        prober.follow_view().await?;
+        if batches.len() < BATCHES_MAX {
+            let probes = prober.due_probes(is_tick);
+            if !probes.is_empty() {
+                batches.push(run_batch(&*kernel, probes));
+            }
+        }
+        prober.publish().await?;
+    }
+}
+
+fn has_new_liveness(before: &View, view: &View) -> bool {
+    let mut changed = view.host_changes_since(before).filter_map(|change| change.old.zip(change.new));
+    changed.any(|(old, new)| old.liveness != new.liveness)
+}
+
+async fn run_batch(
+    kernel: &impl Kernel,
+    probes: BTreeMap<HostId, TunnelProbe>,
+) -> BTreeMap<HostId, TunnelReply> {
+    let replies = kernel.probe_tunnels(probes.values().cloned().collect()).await;
+    probes.into_keys().zip(replies).collect()
+}
+
+impl TunnelProber {
+    async fn follow_view(&mut self) -> Result<(), Error> {
+        let view = self.handle.state.borrow().view.clone();
+        if Arc::ptr_eq(&view, &self.view) {
+            return Ok(());
+        }
+
+        self.view = view;
+        self.published = None;
+        self.targets = self.handle.change(|local| targets::find(local)).await?;
+        self.schedule.follow(&self.targets);
+        self.report.send_if_modified(|tunnels| {
+            tunnels.silent.retain(|host, _| self.is_expected_to_answer(host));
+            false
+        });
+        Ok(())
+    }
+
+    /// The silence of any other host is no sign of a broken tunnel.
+    fn is_expected_to_answer(&self, host: &HostId) -> bool {
+        self.targets
+            .get(host)
+            .is_some_and(|target| matches!(target.liveness, Liveness::Alive | Liveness::Suspect))
+    }
+
+    fn due_probes(&mut self, is_tick: bool) -> BTreeMap<HostId, TunnelProbe> {
+        let mut hosts = self.schedule.start_urgent();
+        if is_tick {
+            hosts.extend(self.schedule.start_routine(&self.targets));
+        }
+
+        let mut probes = BTreeMap::new();
+        for host in hosts {
+            // A suspect has half of this silence left, so its probe ends before it is dead.
+            let timeout = self.timings.silence_min * 3 / 8 + self.handle.allowance(&host);
+            let pairs = self.targets[&host].pairs.clone();
+            probes.insert(host, TunnelProbe { pairs, timeout });
+        }
+        probes
+    }
+
+    async fn publish(&mut self) -> Result<(), Error> {
+        let states = self.schedule.states();
+        if self.published.as_ref() != Some(&states) {
+            self.published = Some(states.clone());
+            self.handle.change(move |local| local.set_tunnels(states)).await?;
+        }
+        Ok(())
+    }
+
+    async fn record(&mut self, replies: BTreeMap<HostId, TunnelReply>) -> Result<(), Error> {
+        let now = Instant::now();
+        let mut arrivals = Vec::new();
+        for (host, reply) in replies {
+            self.schedule.record(&host, reply, now);
+            if matches!(reply, TunnelReply::Lost | TunnelReply::PingOnly) {
+                tracing::debug!(%host, ?reply, "a tunnel probe has failed");
+            }
+            if reply != TunnelReply::NotSent && self.is_expected_to_answer(&host) {
+                arrivals.push((host, reply == TunnelReply::Udp));
+            }
+        }
+
+        let mut changes = Vec::new();
+        self.report
+            .send_modify(|tunnels| changes = tunnels.record(arrivals, now, 5 * self.timings.detection));
         for change in changes {
             let (kind, what) = match change {
                 TunnelChange::Down(host) => (
@@ -118,31 +180,8 @@ pub(super) async fn probe_tunnels<K: Kernel>(
                 }
             };
             tracing::warn!("{what}");
-            handle.change(move |local| local.events.add(kind, what)).await?;
+            self.handle.change(move |local| local.events.add(kind, what)).await?;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_silent_tunnel_is_reported_after_a_while_and_not_for_one_lost_packet() {
-        let (start, tolerance) = (Instant::now(), Duration::from_secs(30));
-        let host = |name: &str| name.parse::<HostId>().unwrap();
-        let mut tunnels = Tunnels::default();
-        let mut record = |second, responds| {
-            let now = start + Duration::from_secs(second);
-            let changes = tunnels.record(vec![(host("b"), responds), (host("c"), true)], now, tolerance);
-            (changes, tunnels.broken().into_keys().collect::<Vec<_>>())
-        };
-        assert_eq!(record(0, false), (vec![], vec![]));
-        assert_eq!(record(12, true), (vec![], vec![]));
-        assert_eq!(record(24, false), (vec![], vec![]));
-        assert_eq!(record(48, false), (vec![], vec![]));
-        assert_eq!(record(54, false), (vec![TunnelChange::Down(host("b"))], vec![host("b")]));
-        assert_eq!(record(66, false), (vec![], vec![host("b")]));
-        assert_eq!(record(78, true), (vec![TunnelChange::Up(host("b"))], vec![]));
+        Ok(())
     }
 }

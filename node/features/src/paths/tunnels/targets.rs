@@ -1,0 +1,63 @@
+//! Which hosts are probed, and between which members. Pure.
+
+use std::collections::BTreeMap;
+
+use gossip::Liveness;
+use gossip::id::{HostId, NetworkId};
+use gossip::record::MemberState;
+use netplumb::kernel::ProbePair;
+use node_state::host::HostState;
+use node_state::host::model::Entry;
+
+/// Several pairs, so that one broken member or network does not condemn a host.
+const PAIRS_MAX: usize = 4;
+const PAIRS_PER_MEMBER: usize = 2;
+const OWN_MEMBERS_PER_NETWORK: usize = 2;
+
+/// A host that shares a network with this one.
+#[derive(Debug, Clone)]
+pub(super) struct TunnelTarget {
+    pub(super) liveness: Liveness,
+    /// Whether this host or that one is remote. Its line may be metered.
+    pub(super) is_remote: bool,
+    pub(super) pairs: Vec<ProbePair>,
+}
+
+pub(super) type TunnelTargets = BTreeMap<HostId, TunnelTarget>;
+
+pub(super) fn find(local: &HostState) -> TunnelTargets {
+    // A silent agent has no peers for newer members, so the oldest come first.
+    let mut own = Vec::from_iter(local.journal.live().filter(|entry| entry.state == MemberState::Ready));
+    own.sort_by_key(|entry| entry.counter);
+
+    let mut targets = TunnelTargets::new();
+    let mut used = BTreeMap::<NetworkId, usize>::new();
+    for entry in own {
+        let count = used.entry(entry.network).or_default();
+        *count += 1;
+        if *count <= OWN_MEMBERS_PER_NETWORK {
+            add_pairs(local, entry, &mut targets);
+        }
+    }
+    targets
+}
+
+fn add_pairs(local: &HostState, entry: &Entry, targets: &mut TunnelTargets) {
+    // Only holders: at any other member's address, its replacement would answer.
+    let holders = local.resources.ledger.claims(entry.network).holders();
+    for holder in holders.filter(|holder| holder.host != local.here.host) {
+        let Some(host) = local.view.hosts.get(&holder.host) else { continue };
+        let record = host.records.members.get(&(entry.network, holder.member.clone()));
+        let Some(record) = record.filter(|record| record.state == MemberState::Ready) else { continue };
+
+        let target = targets.entry(holder.host.clone()).or_insert_with(|| TunnelTarget {
+            liveness: host.liveness,
+            is_remote: local.here.links.is_remote_pair(host),
+            pairs: Vec::new(),
+        });
+        let from_member = target.pairs.iter().filter(|pair| pair.from == entry.member.as_str()).count();
+        if target.pairs.len() < PAIRS_MAX && from_member < PAIRS_PER_MEMBER {
+            target.pairs.push(ProbePair { from: entry.member.to_string(), to: record.address });
+        }
+    }
+}
