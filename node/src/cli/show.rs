@@ -10,7 +10,7 @@ use node_api::client::Client;
 use node_api::{HostFindings, MemberRow, NameRow, Status};
 use node_state::error::Error;
 use node_state::finding::Severity;
-use node_state::host::projection::Readiness;
+use node_state::host::projection::{HostReach, Readiness};
 use node_state::host::{Event, rfc3339};
 use node_state::text::{count, duration, some_names};
 use time::UtcOffset;
@@ -128,6 +128,8 @@ pub fn ps(client: &Client, args: &PsArgs, out: &Output) -> Result<ExitCode, Erro
 fn state_word(member: &MemberRow) -> String {
     let word = match member.readiness {
         _ if member.conflict => "conflict",
+        _ if member.reach == Some(HostReach::WithoutAgent) => "no-agent",
+        _ if member.reach == Some(HostReach::Blocked) => "unreachable",
         // An isolated host still sends to the members of dead hosts, but they do not answer.
         _ if member.liveness == "dead" => "unreachable",
         Some(Readiness::Released) => "released",

@@ -8,7 +8,7 @@ use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::Host;
 use node_features::traffic::{Edge, TrafficMap, Workload};
-use node_state::host::projection::Readiness;
+use node_state::host::projection::{HostReach, Readiness};
 use node_state::text::{count, rate};
 
 use super::markup::{Tone, escape, number};
@@ -169,6 +169,8 @@ pub(super) fn members(view: &View) -> impl Iterator<Item = (NetworkId, SceneMemb
 fn member_state(view: &View, host: &Host, record: &MemberRecord) -> (Tone, &'static str) {
     match Readiness::of(view, host, record) {
         Readiness::Released | Readiness::HostDown => (Tone::Bad, "unreachable"),
+        _ if HostReach::of(view, host) == HostReach::Blocked => (Tone::Bad, "unreachable"),
+        _ if HostReach::of(view, host) == HostReach::WithoutAgent => (Tone::Warn, "no-agent"),
         Readiness::Joining => (Tone::Warn, "joining"),
         Readiness::HostDrained | Readiness::Drained | Readiness::Stopping => (Tone::Warn, "draining"),
         Readiness::Pending | Readiness::Unhealthy => (Tone::Bad, "unhealthy"),

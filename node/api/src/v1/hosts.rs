@@ -11,6 +11,7 @@ use gossip::view::Host;
 use node_features::paths::plan::from_outside;
 use node_features::paths::report::PathDetail;
 use node_state::host::limit;
+use node_state::host::projection::HostReach;
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ pub struct HostRow {
     pub host: HostId,
     /// The host's liveness, as seen by the agent that responds.
     pub liveness: String,
+    /// Whether calls from the responding host reach its containers.
+    #[serde(default)]
+    pub reach: Option<HostReach>,
     /// Whether the host is drained: it accepts no containers, and its members are not in DNS.
     pub draining: bool,
     /// Whether the host is removed when it has been dead for 5 minutes.
@@ -66,6 +70,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
     let row = |(id, host): (&HostId, &Host)| HostRow {
         host: id.clone(),
         liveness: host.liveness.as_str().into(),
+        reach: Some(HostReach::of(&state.view, host)),
         draining: host.records.host.draining,
         ephemeral: host.records.host.ephemeral,
         address: host.address,

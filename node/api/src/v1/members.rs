@@ -17,7 +17,7 @@ use node_state::error::Error;
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::{Entry, Guest};
 use node_state::host::projection;
-use node_state::host::projection::{ListedFlags, Readiness};
+use node_state::host::projection::{HostReach, ListedFlags, Readiness};
 use node_state::text::{self, schema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,9 @@ pub struct MemberRow {
     pub host: HostId,
     /// The liveness of its host.
     pub liveness: String,
+    /// Whether calls from the responding host reach its host.
+    #[serde(default)]
+    pub reach: Option<HostReach>,
     /// Whether its host is drained, which removes the member from DNS.
     pub draining: bool,
     /// The member's network.
@@ -69,7 +72,8 @@ pub struct MemberRow {
     pub state: MemberState,
     /// Whether its address or ordinal belongs to another member.
     pub conflict: bool,
-    /// Whether it should get connections. This sums up `state`, `liveness`, `draining` and the next three fields.
+    /// Whether it should get connections. This sums up `state`, `draining`, the next three fields, and whether
+    /// `reach` is `down`.
     #[serde(default)]
     pub readiness: Option<Readiness>,
     /// Whether the container's health check is failing.
@@ -155,6 +159,7 @@ pub(crate) async fn list(
             member: member.clone(),
             host: host.clone(),
             liveness: standing.as_str().into(),
+            reach: state.view.hosts.get(host).map(|host| HostReach::of(&state.view, host)),
             draining: state.view.hosts.get(host).is_some_and(|h| h.records.host.draining),
             network: *network,
             network_name: ledger.networks.written(*network).name().cloned(),

@@ -14,6 +14,7 @@ use node_agent::{Findings, Handle, HostRequest, Registry};
 use node_state::finding::Finding;
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::Entry;
+use node_state::host::projection::HostReach;
 use node_state::host::{HostState, projection};
 use serde::{Deserialize, Serialize};
 
@@ -152,6 +153,10 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
         owns_address: !ledger
             .has_lost_address(&MemberKey::new(&query.other_host, query.network, &query.other), record),
         liveness: host.liveness.as_str().to_owned(),
+        is_last_resort: matches!(
+            HostReach::of(&local.view, host),
+            HostReach::Blocked | HostReach::WithoutAgent
+        ),
     });
     let own = entry.map(|entry| {
         let has_lost = ledger.has_lost_address(

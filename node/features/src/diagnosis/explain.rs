@@ -115,6 +115,9 @@ pub struct RemoteMember {
     pub owns_address: bool,
     /// The liveness of its host.
     pub liveness: String,
+    /// Whether its replicas come first, because its agent or its tunnel is silent.
+    #[serde(default)]
+    pub is_last_resort: bool,
 }
 
 /// The kernel state on one host for the path from its member to another member.

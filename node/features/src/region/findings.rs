@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberState;
+use gossip::view::{Host, TunnelState};
 use gossip::{Counters, View};
 use node_agent::AgentState;
 use node_state::config::Config;
@@ -144,9 +145,10 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
         return Vec::new();
     }
     let mut findings = Vec::new();
-    for (id, host) in
-        view.hosts.iter().filter(|(_, host)| host.liveness == Liveness::Dead && !host.records.host.ephemeral)
-    {
+    for (id, host) in &view.hosts {
+        if host.liveness.is_up() || !host.has_datapath() || host.records.host.ephemeral {
+            continue;
+        }
         let live = host.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
         let shared = live.filter(|((network, _), _)| networks.contains(network)).count();
         let Some(since) = host.down_since.filter(|_| shared > 0) else { continue };
@@ -155,6 +157,11 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
             duration((now - since).as_secs()),
             count(shared, "member")
         );
+        if host.tunnel == TunnelState::Answers {
+            findings.push(dead_agent(id, host, &what));
+            continue;
+        }
+
         let remove = format!("release its addresses and ordinals with `warren hosts rm {id}`");
         let fix = match host.relay_addresses().first() {
             Some(address) => format!(
@@ -177,6 +184,16 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
         findings.push(finding);
     }
     findings
+}
+
+/// It has no repair, because `hosts rm` would cut off containers that work.
+fn dead_agent(id: &HostId, host: &Host, outage: &str) -> Finding {
+    let what = format!("{outage}. Only its agent is down, and its containers still answer");
+    let fix = format!(
+        "start its agent, and allow UDP {} to it; until then, new containers cannot reach those on {id}",
+        host.address.port()
+    );
+    Finding::problem("host-dead", Impact::Containers, id, what, fix).follows_from_silence()
 }
 
 /// The hosts that are dead or absent, even if no container here depends on them.

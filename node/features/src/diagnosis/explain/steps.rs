@@ -40,7 +40,7 @@ pub fn check_path(
         Ok(detail) => ok(StepKind::Path, Some(&from.host), detail),
         Err((what, fix)) => failed(StepKind::Path, Some(&from.host), what, fix),
     }));
-    steps.extend(both(agent));
+    steps.extend(path.agents());
     for kind in [StepKind::Interface, StepKind::Peer, StepKind::Fabric, StepKind::Fdb, StepKind::Neighbour] {
         steps.push(kernel(kind, path.from, path.near));
         steps.push(kernel(kind, path.to, path.far));
@@ -97,7 +97,7 @@ struct PathCheck<'a> {
 impl PathCheck<'_> {
     fn dns(&self) -> Step {
         let (host, name) = (Some(&self.from.host), &self.to.name);
-        let Ok(PathState { resolved: Some(addresses), .. }) = &self.near.state else {
+        let Ok(PathState { resolved: Some(addresses), other, .. }) = &self.near.state else {
             return not_reported(StepKind::Dns, &self.from.host);
         };
         if addresses.contains(&self.to.address.into()) {
@@ -106,6 +106,11 @@ impl PathCheck<'_> {
                 others => format!(" and {others} more"),
             };
             return ok(StepKind::Dns, host, format!("the name resolves to {}{more}", self.to.address));
+        }
+        // A later step names the cause.
+        if !addresses.is_empty() && other.as_ref().is_some_and(|other| other.is_last_resort) {
+            let detail = format!("{name} resolves to other replicas while {} has a fault", self.to.host);
+            return unknown(StepKind::Dns, host, detail);
         }
         let detail = match addresses.as_slice() {
             [] => format!("{name} does not resolve"),
@@ -117,8 +122,25 @@ impl PathCheck<'_> {
                 )
             }
         };
-        let hint = "DNS returns only members that are ready and whose host is alive: see the next steps";
+        let hint = "DNS returns only members that are ready and whose host answers: see the next steps";
         failed(StepKind::Dns, host, detail, hint)
+    }
+
+    /// Tells an agent that is down from a host that is down.
+    fn agents(&self) -> [Step; 2] {
+        let near = agent(self.from, self.to, self.near);
+        let mut far = agent(self.to, self.from, self.far);
+
+        if self.far.state.is_err()
+            && let Some(probes) = &self.near.probes
+        {
+            if probes.inside.arrived() {
+                far.detail += "; its containers still answer";
+            } else if !probes.fabric.arrived() {
+                far.detail += "; its tunnel is silent too, so the host may be down";
+            }
+        }
+        [near, far]
     }
 
     fn underlay(&self) -> Step {

@@ -37,6 +37,7 @@ fn side(own: u8, other: u8) -> HostSide {
             address: Ipv4Addr::new(10, 240, 0, other),
             owns_address: true,
             liveness: "alive".into(),
+            is_last_resort: false,
         }),
         resolved: Some(vec![Ipv4Addr::new(10, 240, 0, other).into()]),
         kernel: Ok(KernelPath {
