@@ -110,6 +110,10 @@ impl GossipTask {
     pub(super) async fn repair(&mut self, Repair { to, owners }: Repair) {
         let states = self.replica.lock().await;
         for (owner, version) in owners {
+            // The other host would refuse a superseded generation, and so lack it again in every round.
+            if self.builder.accepted_generation(&owner.node_id) > Some(owner.generation) {
+                continue;
+            }
             let Some(state) = states.get(&owner).filter(|state| state.version() > version) else {
                 continue;
             };
