@@ -3,15 +3,16 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::sockopt::{Timeout, set_socket_passcred, set_socket_timeout};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
 };
+use rustix::process::Pid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -80,6 +81,37 @@ impl Channel {
         self.receive_bytes(&mut payload)?;
         let frame = postcard::from_bytes(&payload).map_err(|error| invalid_data(&error.to_string()))?;
         Ok((frame, descriptors))
+    }
+
+    /// Waits for the next bytes, and returns the process that has sent them. The socket must have had SO_PASSCRED by
+    /// then, which this turns off. None if that process is in another PID namespace.
+    pub(super) fn next_sender(&self) -> io::Result<Option<Pid>> {
+        // rustix cannot represent the process id 0, which the kernel gives in that case.
+        #[repr(C)]
+        struct Credentials {
+            header: libc::cmsghdr,
+            sender: libc::ucred,
+        }
+
+        let mut byte = [0];
+        let mut data = IoSliceMut::new(&mut byte);
+        // SAFETY: this structure has only integers.
+        let mut credentials: Credentials = unsafe { std::mem::zeroed() };
+        // SAFETY: this one has integers and raw pointers.
+        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
+        message.msg_iov = (&raw mut data).cast();
+        message.msg_iovlen = 1;
+        message.msg_control = (&raw mut credentials).cast();
+        message.msg_controllen = size_of::<Credentials>() as _;
+
+        // SAFETY: both buffers have the given lengths, and outlive the call. `IoSliceMut` is an `iovec`.
+        if unsafe { libc::recvmsg(self.0.as_raw_fd(), &raw mut message, libc::MSG_PEEK) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        set_socket_passcred(&self.0, false)?;
+
+        let has_credentials = credentials.header.cmsg_type == libc::SCM_CREDENTIALS;
+        Ok(if has_credentials { Pid::from_raw(credentials.sender.pid) } else { None })
     }
 
     /// Sends raw bytes.

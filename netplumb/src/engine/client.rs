@@ -1,11 +1,12 @@
 //! The client through which the agent controls the engine process.
 //!
-//! The client has a copy of every descriptor and all settings. If the engine dies, the client starts another one and
-//! restores everything; interfaces keep their addresses, routes and queued packets. If the agent restarts, the engine
+//! The client has a copy of every descriptor and all settings. If the engine dies or hangs, the client starts another one
+//! and restores everything; interfaces keep their addresses, routes and queued packets. If the agent restarts, the engine
 //! returns everything to it.
 
 mod connection;
 mod inventory;
+mod watchdog;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,10 +20,12 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::connection::Connection;
 use self::inventory::{InterfaceRecord, Inventory};
+use self::watchdog::{EngineWatchdog, UNRESPONSIVE_AFTER};
 use super::optional_fds::OptionalFds;
 use super::protocol::{Reply, Request};
 use super::{EngineError, Interface, InterfaceState, PeerConfig, uapi};
@@ -38,6 +41,9 @@ const CONNECT_RETRY: Duration = Duration::from_millis(2);
 const RELAUNCH: Duration = Duration::from_secs(2);
 /// Shortest and longest delay between attempts to replace the engine.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The pause between two pings of an engine that carries packets, and of one that only stores sockets.
+const PING_PAUSE: Duration = Duration::from_secs(1);
+const IDLE_PING_PAUSE: Duration = Duration::from_secs(4);
 
 /// Starts an engine that listens on the socket, without waiting for it.
 pub type Launch = Box<dyn Fn() -> io::Result<()> + Send + Sync>;
@@ -71,6 +77,7 @@ struct SharedClient {
     state: Mutex<ClientState>,
     /// Notified when a new engine has taken over.
     reconnected: Condvar,
+    responds: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -88,8 +95,14 @@ impl EngineClient {
     /// [`EngineError::Version`], [`EngineError::Unreachable`].
     pub fn open(socket: PathBuf, uapi: Option<PathBuf>, launch: Launch) -> Result<EngineClient, EngineError> {
         let stop = eventfd(0, EventfdFlags::CLOEXEC).map_err(io::Error::from)?;
-        let shared =
-            SharedClient { socket, uapi, launch, state: Mutex::default(), reconnected: Condvar::new() };
+        let shared = SharedClient {
+            socket,
+            uapi,
+            launch,
+            state: Mutex::default(),
+            reconnected: Condvar::new(),
+            responds: watch::Sender::new(true),
+        };
         let mut connection = shared.connect(&stop)?.ok_or(EngineError::Ended)?;
         let inventory = connection.inventory()?;
         *shared.lock() = ClientState { connection: Some(connection), inventory, replaced: 0 };
@@ -297,6 +310,11 @@ impl EngineClient {
         }
     }
 
+    /// False while no engine has responded for a second.
+    pub fn responds(&self) -> watch::Receiver<bool> {
+        self.shared.responds.subscribe()
+    }
+
     /// Shuts down the engine and closes all descriptors.
     pub fn shut_down(mut self) -> Result<(), EngineError> {
         self.stop_watching();
@@ -399,6 +417,10 @@ impl SharedClient {
                 result => return result.map(Some),
             };
 
+            if start.elapsed() >= UNRESPONSIVE_AFTER {
+                self.set_responds(false);
+            }
+
             // If the socket accepts connections, systemd is starting an engine, or one is busy.
             let is_absent =
                 matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused);
@@ -415,14 +437,15 @@ impl SharedClient {
         }
     }
 
-    /// Replaces the engine whenever it exits, until `stop` is signalled.
+    /// Replaces the engine whenever it exits or hangs, until `stop` is signalled.
     fn watch(&self, stop: &OwnedFd) {
         let mut backoff = BACKOFF.0;
         loop {
             let socket = self.lock().connection.as_ref().map(Connection::socket).transpose();
             let replaced = match socket {
                 Ok(Some(socket)) => {
-                    if wait(stop, Some(socket.as_fd()), None) {
+                    self.ping_until_closed(socket.as_fd(), stop);
+                    if wait(stop, None, Some(Duration::ZERO)) {
                         return;
                     }
                     self.lock().disconnect();
@@ -434,6 +457,7 @@ impl SharedClient {
             };
             if let Err(error) = replaced {
                 tracing::error!(%error, "failed to replace the WireGuard engine, retrying");
+                self.set_responds(false);
                 if wait(stop, None, Some(backoff)) {
                     return;
                 }
@@ -442,6 +466,34 @@ impl SharedClient {
                 return;
             }
         }
+    }
+
+    /// Returns when the connection has closed, the engine has exited, or `stop` is signalled.
+    fn ping_until_closed(&self, connection: BorrowedFd<'_>, stop: &OwnedFd) {
+        let mut watchdog = None;
+        let mut interfaces = Vec::new();
+        loop {
+            // A request to a hung engine holds the lock.
+            if let Some(state) = self.state.try_lock() {
+                interfaces = state.inventory.interfaces.keys().cloned().collect();
+            }
+
+            watchdog = watchdog.or_else(|| EngineWatchdog::open(&self.socket).ok());
+            match watchdog.as_ref().map(|watchdog| watchdog.ping(&interfaces, stop, &self.responds)) {
+                Some(Ok(())) => self.set_responds(true),
+                Some(Err(_)) => return,
+                None => tracing::debug!("cannot connect the engine's watchdog"),
+            }
+
+            let pause = if interfaces.is_empty() { IDLE_PING_PAUSE } else { PING_PAUSE };
+            if wait(stop, Some(connection), Some(pause)) {
+                return;
+            }
+        }
+    }
+
+    fn set_responds(&self, responds: bool) {
+        self.responds.send_if_modified(|known| std::mem::replace(known, responds) != responds);
     }
 
     /// Connects to another engine and restores all interfaces.
@@ -459,14 +511,14 @@ impl SharedClient {
     }
 }
 
-/// Waits until the other side closes `socket`, or `time` has elapsed. Returns true if `stop` was signalled.
+/// Waits until `stop` is signalled or the other side closes `socket`. Returns false if `time` has elapsed first.
 fn wait(stop: &OwnedFd, socket: Option<BorrowedFd<'_>>, time: Option<Duration>) -> bool {
     let time =
         time.map(|time| Timespec { tv_sec: time.as_secs() as i64, tv_nsec: time.subsec_nanos().into() });
     let mut watched = vec![PollFd::new(stop, PollFlags::IN)];
     watched.extend(socket.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::RDHUP)));
     while poll(&mut watched, time.as_ref()) == Err(Errno::INTR) {}
-    watched[0].revents().contains(PollFlags::IN)
+    watched.iter().any(|descriptor| !descriptor.revents().is_empty())
 }
 
 impl ClientState {

@@ -5,8 +5,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::sockopt::{Timeout, set_socket_passcred, set_socket_timeout};
 use rustix::net::{Shutdown, SocketAddrUnix};
+use rustix::process::Pid;
 use tokio::time::Instant;
 
 use super::super::EngineError;
@@ -22,6 +24,8 @@ const KEY_CHANGE_VERSION: u16 = 4;
 pub(super) struct Connection {
     channel: Channel,
     pub(super) pid: u32,
+    /// The process according to the kernel. The engine has no privileges, so no signal may go to the `pid` that it claims.
+    pub(super) sender: Option<Pid>,
     /// The protocol version in use.
     pub(super) version: u16,
     /// When the engine started.
@@ -31,23 +35,17 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects and negotiates the protocol version.
     pub(super) fn open(socket: &Path) -> Result<Connection, EngineError> {
-        let open = || -> io::Result<(Channel, [u8; HELLO_BYTES])> {
-            let connection = unix_socket()?;
-            // Otherwise a full backlog would block without limit.
-            set_socket_timeout(&connection, Timeout::Send, Some(IO_TIMEOUT))?;
-            rustix::net::connect(&connection, &SocketAddrUnix::new(socket)?)?;
-            let channel = Channel::new(connection, IO_TIMEOUT)?;
-            let mut hello = [0; HELLO_BYTES];
-            channel.receive_bytes(&mut hello)?;
-            Ok((channel, hello))
-        };
-        let (channel, hello) = open().map_err(EngineError::Unreachable)?;
+        let channel = connect(socket).map_err(EngineError::Unreachable)?;
+        let sender = channel.next_sender().map_err(EngineError::Unreachable)?;
+        let mut hello = [0; HELLO_BYTES];
+        channel.receive_bytes(&mut hello).map_err(EngineError::Unreachable)?;
+
         let (theirs, pid) = protocol::parse_hello(&hello).unwrap_or_default();
         if !(OLDEST_VERSION..=VERSION).contains(&theirs) {
             return Err(EngineError::Version { pid, theirs });
         }
         channel.send_bytes(&protocol::hello(theirs, std::process::id())).map_err(EngineError::Unreachable)?;
-        Ok(Connection { channel, pid, version: theirs, since: Instant::now() })
+        Ok(Connection { channel, pid, sender, version: theirs, since: Instant::now() })
     }
 
     /// Sends a request that expects a single reply.
@@ -61,6 +59,21 @@ impl Connection {
             (Reply::Failed(error), _) => Err(error.into()),
             (reply, _) => Ok(reply),
         }
+    }
+
+    /// Sends a request without waiting for its reply.
+    pub(super) fn send(&self, request: &Request) -> io::Result<()> {
+        self.channel.send(request, &[])
+    }
+
+    /// Returns whether a reply has arrived within `time`.
+    pub(super) fn discard_reply(&self, time: Duration) -> io::Result<bool> {
+        let time = Timespec::try_from(time).unwrap_or_default();
+        let has_reply = poll(&mut [PollFd::new(&self.channel, PollFlags::IN)], Some(&time)) == Ok(1);
+        if has_reply {
+            self.channel.receive::<Reply>()?;
+        }
+        Ok(has_reply)
     }
 
     /// Reads everything that the engine holds.
@@ -117,4 +130,14 @@ impl Connection {
         // The other side may have closed it already.
         let _ = rustix::net::shutdown(&self.channel, Shutdown::Both);
     }
+}
+
+fn connect(socket: &Path) -> io::Result<Channel> {
+    let connection = unix_socket()?;
+    // SO_PEERCRED would name systemd, which has opened the socket.
+    set_socket_passcred(&connection, true)?;
+    // Otherwise a full backlog would block without limit.
+    set_socket_timeout(&connection, Timeout::Send, Some(IO_TIMEOUT))?;
+    rustix::net::connect(&connection, &SocketAddrUnix::new(socket)?)?;
+    Channel::new(connection, IO_TIMEOUT)
 }
