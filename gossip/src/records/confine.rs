@@ -34,6 +34,7 @@ impl HostRecord {
             version: self.version,
             restart_window_s: self.restart_window_s,
             draining: self.draining,
+            engine_down: self.engine_down,
             ephemeral: self.ephemeral,
             links: self.links,
             // A host leaves by removing itself.

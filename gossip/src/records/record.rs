@@ -121,6 +121,9 @@ pub struct HostRecord {
     /// Whether the host is drained: it accepts no new members, and DNS omits its current ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
+    /// Whether the engine that carries its containers' packets does not respond. Missing in a full record.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub engine_down: bool,
     /// Whether agents remove the host by themselves when it has been dead for some minutes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
@@ -227,6 +230,7 @@ impl HostRecord {
             version: None,
             restart_window_s: None,
             draining: false,
+            engine_down: false,
             ephemeral: false,
             issues: false,
             links: None,

@@ -1,4 +1,4 @@
-//! How the agent finds or starts the engine.
+//! How the agent finds or starts the engine, and what it tells other hosts about it.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 use netplumb::engine::{EngineClient, UAPI_DIRECTORY};
+use node_agent::Handle;
 use node_state::config::Config;
+use tokio::sync::watch;
 
 use super::log::LogArgs;
 
@@ -19,6 +21,16 @@ pub fn find(config: &Config, log: &LogArgs) -> anyhow::Result<EngineClient> {
     let engine = engine.context("cannot start the engine")?;
     engine.set_threads(config.threads);
     Ok(engine)
+}
+
+/// Tells the other hosts while the engine does not respond. The kernel answers their probes, so those cannot show it.
+pub(super) async fn publish_outages(mut responds: watch::Receiver<bool>, handle: Handle) {
+    while responds.changed().await.is_ok() {
+        let is_down = !*responds.borrow_and_update();
+        if handle.change(move |local| local.set_engine_down(is_down)).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Starts an engine from the binary of this process, even if the file was replaced on disk: a newer binary may use

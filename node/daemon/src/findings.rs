@@ -27,7 +27,7 @@ pub(super) fn report(
     report_vxlan_port(findings, config.clone());
     findings.add(move |_, ledger| {
         let mut found = taken_vnis(config.underlay.vxlan_port, ledger);
-        if engine.status().process.is_none() {
+        if !*engine.responds().borrow() || engine.status().process.is_none() {
             let (what, fix) = ("the engine is not responding", "see `journalctl -u warren -u warren-engine`");
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }

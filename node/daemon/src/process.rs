@@ -145,6 +145,9 @@ async fn serve(
     let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
     tasks.spawn(agent.guests.clone().run());
     tasks.spawn(follow_networks);
+    if !agent.kernel.uses_kernel_wireguard() {
+        tasks.spawn(engine::publish_outages(engine.responds(), agent.handle.clone()));
+    }
     tasks.spawn(catalog::serve(agent.catalog.clone(), engine));
     tasks.spawn(carry_packets(agent.handle.clone(), agent.kernel.clone(), wire.links()));
     let mut joins = JoinSet::new();

@@ -86,6 +86,7 @@ pub struct HostState {
     /// The agent's counters.
     pub metrics: Arc<Metrics>,
     tunnels: TunnelStates,
+    is_engine_down: bool,
     own: OwnRecords,
     /// Whether an input has changed since the last update.
     is_outdated: bool,
@@ -176,6 +177,7 @@ impl HostState {
             distrust_until: None,
             events,
             metrics,
+            is_engine_down: false,
             own: OwnRecords::default(),
             is_outdated: true,
         }
@@ -238,6 +240,13 @@ impl HostState {
     pub fn set_reserved(&mut self, reserved: Vec<Ipv4Net>) {
         self.is_outdated |= self.reserved != reserved;
         self.reserved = reserved;
+    }
+
+    /// Publishes whether the engine fails to carry the containers' packets.
+    pub fn set_engine_down(&mut self, is_down: bool) {
+        self.is_engine_down = is_down;
+        self.own = OwnRecords::default();
+        self.is_outdated = true;
     }
 
     /// Notes how far the rules of other hosts have arrived.

@@ -286,6 +286,7 @@ impl HostState {
         }
         .if_fitting(|record| record.tcp_port = relay.tcp_port)
         .if_fitting(|record| record.relay_name = journal.host.paths.name.clone().filter(|_| relay.enabled))
+        .if_fitting(|record| record.engine_down = self.is_engine_down)
         .with_version(env!("CARGO_PKG_VERSION"))
         .with_reserved(&self.reserved)
         .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
@@ -320,6 +321,7 @@ fn is_published(published: &Host, own: &HostRecords) -> bool {
         && published.host.removed_networks == own.host.removed_networks
         && published.host.stopped_services == own.host.stopped_services
         && published.host.reserved == own.host.reserved
+        && published.host.engine_down == own.host.engine_down
         && published.host.links == own.host.links
         && published.host.relay_name == own.host.relay_name
         && of_host(&published.host) == of_host(&own.host)

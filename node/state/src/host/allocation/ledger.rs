@@ -263,6 +263,7 @@ struct LedgerHost {
     is_remote: bool,
     has_links: bool,
     draining: bool,
+    engine_down: bool,
 }
 
 impl LedgerHost {
@@ -275,6 +276,7 @@ impl LedgerHost {
             is_remote: host.is_remote(),
             has_links: host.records.host.links.is_some(),
             draining: host.records.host.draining,
+            engine_down: host.records.host.engine_down,
         })
     }
 }

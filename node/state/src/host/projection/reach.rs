@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 pub enum HostReach {
     /// Its agent is silent, and no probe is answered. Its members get no calls.
     Down,
-    /// Its agent is heard, but packets do not reach its containers. Its members are the very last resort.
+    /// Its agent is heard, but its tunnel is silent or its engine hangs. Its members are the very last resort.
     Blocked,
     /// Its agent is silent, but its tunnel answers. Its members get calls if no healthy replica is reached normally.
     WithoutAgent,
-    /// Nothing is known against it.
+    /// Nothing is known against it, or the responding host is the one that is cut off.
     Normal,
 }
 
@@ -24,11 +24,14 @@ impl HostReach {
     /// The reach of a host in the view.
     pub fn of(view: &View, host: &Host) -> HostReach {
         // The hosts that an isolated host calls dead are probably up.
-        let is_agent_up = host.liveness.is_up() || (view.isolated && host.liveness == Liveness::Dead);
+        if view.isolated && host.liveness == Liveness::Dead {
+            return HostReach::Normal;
+        }
 
+        let is_agent_up = host.liveness.is_up();
         if !is_agent_up && host.tunnel != TunnelState::Answers {
             HostReach::Down
-        } else if host.tunnel == TunnelState::Silent {
+        } else if host.tunnel == TunnelState::Silent || host.records.host.engine_down {
             HostReach::Blocked
         } else if is_agent_up {
             HostReach::Normal
