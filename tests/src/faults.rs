@@ -3,3 +3,4 @@
 pub mod calendar;
 pub mod chaos;
 pub mod sabotage;
+pub mod victim;

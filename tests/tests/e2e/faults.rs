@@ -8,6 +8,7 @@ mod interruptions;
 mod moving;
 mod output;
 mod power_cut;
+pub mod reach;
 mod refusals_attach;
 mod refusals_commands;
 mod refusals_start;

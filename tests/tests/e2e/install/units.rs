@@ -97,6 +97,13 @@ fn agent_and_engine_services_restart_independently() {
         want(next != 0 && next != engine && machine.status()["engine"]["pid"] == next, next)
     });
 
+    let hung = machine.main_pid("warren-engine");
+    machine.run(&format!("kill -STOP {hung}")).ok();
+    eventually(seconds(30), "the agent replaces a hung engine", || {
+        let next = machine.main_pid("warren-engine");
+        want(next != 0 && next != hung && machine.status()["engine"]["pid"] == next, next)
+    });
+
     let stuck = machine.main_pid("warren");
     machine.run(&format!("kill -STOP {stuck}")).ok();
     eventually(seconds(30), "the watchdog restarts a stuck agent", || {

@@ -27,6 +27,7 @@ impl Release {
 
 mod v0_8_0 {
     use super::Release;
+    use crate::faults::reach;
     use crate::install::upgrade;
 
     #[test]
@@ -57,6 +58,27 @@ mod v0_8_0 {
     #[test]
     fn a_guest_reaches_an_old_host_and_outlasts_a_rollback() {
         upgrade::guests::visit_beside(Release::V0_8_0);
+    }
+
+    fn make_victim_old(host: &tests::Host) {
+        if host.name() == "victim" {
+            host.install(&Release::V0_8_0.binary());
+        }
+    }
+
+    #[test]
+    fn no_call_fails_while_an_old_agent_is_down() {
+        reach::suffer_faults_of_the_agent(make_victim_old);
+    }
+
+    #[test]
+    fn an_old_host_that_packets_do_not_reach_gets_no_calls() {
+        reach::suffer_faults_of_the_path(make_victim_old);
+    }
+
+    #[test]
+    fn containers_outlast_the_expiry_of_an_old_agent() {
+        reach::suffer_a_long_stop(make_victim_old);
     }
 }
 
