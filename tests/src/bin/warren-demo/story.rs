@@ -1,5 +1,6 @@
 //! The full demo, with real packets: the commands that a user types on three hosts, and a check after each.
 
+mod frozen;
 mod guest;
 mod tables;
 
@@ -28,7 +29,7 @@ const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
 
 /// The number of steps. Hosts that are kept skip the last two.
 pub fn steps(is_kept: bool) -> usize {
-    usize::from(tables::may_expose()) + usize::from(guest::has_programs()) + if is_kept { 17 } else { 19 }
+    usize::from(tables::may_expose()) + usize::from(guest::has_programs()) + if is_kept { 18 } else { 20 }
 }
 
 /// What runs during the demo.
@@ -82,6 +83,7 @@ fn run_steps(reporter: &mut Reporter, region: &mut Region, is_kept: bool) -> Opt
     reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(region))?;
     reporter.step("a host behind NAT joins with the same command", || behind_nat(region))?;
     reporter.step("an agent is killed: names and addresses remain", || agent_killed(region))?;
+    reporter.step("an agent freezes: its database still answers", || frozen::freeze_agent(region))?;
     reporter.step("a host is cut off: only its members leave DNS", || host_cut_off(region))?;
     reporter.step("the host is back: names return, packets flow", || host_returns(region))?;
     if !is_kept {
