@@ -207,12 +207,15 @@ bench-kernel: ## benchmarks on kernel WireGuard, in QEMU [ONLY=attach,first-call
 	$(CARGO) build --release -p node -p bench --bin warren --bin warren-bench
 	@BENCH=$(ONLY) tests/kernel/run
 
-fuzz: ## fuzz the resolver, link datagrams and the guests' port: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
+fuzz: ## fuzz the resolver, link datagrams and all ports that strangers reach: make fuzz SECONDS=3600 (needs a nightly compiler and cargo-fuzz)
 	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: cargo install cargo-fuzz" >&2; exit 1; }
 	@mkdir -p resolver/fuzz/corpus/answer
 	WARREN_CORPUS=$(CURDIR)/resolver/fuzz/corpus/answer $(CARGO) test -p resolver --test corpus
 	cd resolver && cargo +nightly fuzz run answer -- -max_total_time=$(or $(SECONDS),60) -max_len=4300
 	cd gossip && cargo +nightly fuzz run datagram -- -max_total_time=$(or $(SECONDS),60) -max_len=70000
+	WARREN_CORPUS=$(CURDIR)/gossip/fuzz/corpus $(CARGO) test --workspace --lib the_fuzzers_start
+	cd gossip && for target in hello join_request certificate stream; do \
+	 cargo +nightly fuzz run $$target -- -max_total_time=$(or $(SECONDS),60) -max_len=8192 || exit; done
 	cd netplumb && cargo +nightly fuzz run gate -- -max_total_time=$(or $(SECONDS),60) -max_len=65000 -len_control=5
 
 reference: ## write docs/reference from the code

@@ -8,6 +8,8 @@ mod accept;
 mod admission;
 mod connect;
 mod distrust;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 mod hello;
 pub mod join;
 mod line;
