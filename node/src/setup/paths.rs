@@ -31,10 +31,10 @@ pub fn check(
     progress.waits_for("testing the paths to the other hosts");
     let mut hosts = live_hosts(client)?;
     let is_linked = |other: &RemoteHost| other.path.as_ref().is_some_and(PathDetail::is_link);
-    if hosts
-        .iter()
-        .any(|(other, _)| other.response_us.is_none() || (other.port_probe.is_none() && !is_linked(other)))
-    {
+    let lacks_probe = hosts.iter().any(|(other, _)| other.port_probe.is_none() && !is_linked(other));
+    // In a large region, some hosts never get a probe.
+    let expects_all_probes = hosts.len() <= HostDiagnosis::PORTS_PROBED_MAX;
+    if (lacks_probe && expects_all_probes) || hosts.iter().any(|(other, _)| other.response_us.is_none()) {
         // The other host may have been restarting.
         hosts = live_hosts(client)?;
     }

@@ -33,6 +33,7 @@ use rand::seq::IteratorRandom as _;
 use schemars::JsonSchema;
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::find;
@@ -44,8 +45,10 @@ use crate::problem::Rejection;
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for a host's probes. Allows for the loss of the first packets and the search for the path MTU.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(9);
-/// How many hosts one diagnosis sends port probes to.
-const PORTS_PROBED_MAX: usize = 32;
+/// How many port probes run at a time. Each creates four namespaces and VXLAN devices, which block threads on both hosts.
+const PORT_PROBES_AT_ONCE: usize = 4;
+/// How long a port probe waits for its turn, so that the diagnosis ends before its caller gives up.
+const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a ping packet, in bytes.
 const PACKET_BYTES_MAX: u32 = 65_535;
 /// Minimum size of a ping packet, in bytes: the IP and ICMP headers.
@@ -206,6 +209,11 @@ pub struct HostDiagnosis {
     pub hosts: Vec<RemoteHost>,
 }
 
+impl HostDiagnosis {
+    /// How many hosts one diagnosis sends port probes to.
+    pub const PORTS_PROBED_MAX: usize = 32;
+}
+
 /// Another host, as seen from this one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RemoteHost {
@@ -219,7 +227,7 @@ pub struct RemoteHost {
     /// The result of a ping through VXLAN or a link; null if the hosts share no network.
     pub vxlan: Option<PingResult>,
     /// The result of probes between the VXLAN ports; null if the host did not respond, runs an older version, is a
-    /// remote host without VXLAN, or was not among the 32 hosts that one call probes.
+    /// remote host without VXLAN, or was not among the at most 32 hosts that one call probes.
     pub port_probe: Option<PortProbe>,
     /// The path to the host.
     #[serde(default)]
@@ -259,21 +267,23 @@ pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
             let (host, links) = (&state.view.hosts[*id], &state.here.links);
             host.liveness.is_up() && (!links.is_remote_pair(host) || links.vxlan.contains_key(*id))
         })
-        .sample(&mut rand::rng(), PORTS_PROBED_MAX);
+        .sample(&mut rand::rng(), HostDiagnosis::PORTS_PROBED_MAX);
+    let turns = Semaphore::new(PORT_PROBES_AT_ONCE);
     let hosts = others
         .iter()
-        .map(|host| remote_host(&api, host, probes.remove(host), probed.contains(host).then_some(&state)));
+        .map(|host| remote_host(&api, host, probes.remove(host), probed.contains(host).then_some(&turns)));
     let hidden = hidden_routes(&state.ledger().networks, &state.host.routes);
     let underlay =
         hidden.into_iter().chain(other_vxlan_port(&state)).map(|finding| finding.message).collect();
     Json(HostDiagnosis { drift, underlay, hosts: futures::future::join_all(hosts).await })
 }
 
+/// Without `port_probe_turns`, the ports are not probed.
 async fn remote_host(
     api: &ApiState,
     host: &HostId,
     probe: Option<ProbeRequest>,
-    port_probe: Option<&AgentState>,
+    port_probe_turns: Option<&Semaphore>,
 ) -> RemoteHost {
     let clock = async {
         let (before_ns, asked) = (gossip::unix_ns(), Instant::now());
@@ -285,7 +295,10 @@ async fn remote_host(
     let vxlan = async {
         api.agent.handle.ask(&api.config.host, &probe?, PROBE_TIMEOUT).await.ok().map(|probes| probes.fabric)
     };
-    let port_probe = async { api.agent.paths.probe_ports(host, port_probe?).await };
+    let port_probe = async {
+        let _turn = tokio::time::timeout(TURN_TIMEOUT, port_probe_turns?.acquire()).await.ok()?;
+        api.agent.paths.probe_ports(host, &api.agent.handle.snapshot()).await
+    };
     // The probe may change the path, so it comes before the ping.
     let paths = async { (port_probe.await, api.agent.paths.settled(host).await, vxlan.await) };
     let (clock, (port_probe, path, vxlan)) = tokio::join!(clock, paths);
