@@ -19,11 +19,13 @@ mod datapath;
 mod deploy;
 mod dns;
 mod expose;
+mod faults;
 mod first_calls;
 mod growth;
 mod guests;
 mod install;
 mod instructions;
+mod region;
 mod report;
 mod runtimes;
 mod simulation;
@@ -46,7 +48,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 22] = [
+const BENCHES: [&str; 24] = [
     "agent",
     "allocation",
     "attach",
@@ -59,12 +61,14 @@ const BENCHES: [&str; 22] = [
     "deploy",
     "dns",
     "expose",
+    "faults",
     "first-calls",
     "growth",
     "guests",
     "install",
     "instructions",
     "paths",
+    "region",
     "runtimes",
     "simulation",
     "tables",
@@ -77,11 +81,12 @@ const PLAIN: [(&str, Measure); 3] = [
     ("simulation", simulation::measure),
 ];
 /// Benchmarks that need the machine's cgroups or users.
-const AS_ROOT: [(&str, Measure); 4] = [
+const AS_ROOT: [(&str, Measure); 5] = [
     ("catalog", catalog::measure),
     ("expose", expose::measure),
     ("guests", guests::measure),
     ("install", install::measure),
+    ("region", region::measure),
 ];
 /// Benchmarks for the emulated machine of `make bench-kernel`. They run only if they are named.
 const EMULATED: [(&str, Measure); 2] =
@@ -160,9 +165,12 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if ["agent", "attach", "audit", "churn", "datapath", "deploy", "dns", "growth", "paths", "tables", "wear"]
-        .into_iter()
-        .any(wanted)
+    if [
+        "agent", "attach", "audit", "churn", "datapath", "deploy", "dns", "faults", "growth", "paths",
+        "tables", "wear",
+    ]
+    .into_iter()
+    .any(wanted)
     {
         enter(&target)
     } else {
@@ -235,7 +243,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     let paths = || simple("paths", &datapath::paths::measure);
     let (deploy, tables) = (|| simple("deploy", &deploy::measure), || simple("tables", &tables::measure));
     let audit = || simple("audit", &tables::audits);
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 11] = [
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); 12] = [
         ("churn", &|| simple("churn", &churn::measure)),
         ("wear", &|| simple("wear", &|| churn::wear(dir))),
         ("audit", &audit),
@@ -244,6 +252,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
         ("datapath", &datapath),
         ("deploy", &deploy),
         ("dns", &dns),
+        ("faults", &|| simple("faults", &faults::measure)),
         ("growth", &|| simple("growth", &|| growth::measure(&target))),
         ("paths", &paths),
         ("tables", &tables),

@@ -1,0 +1,105 @@
+//! What a client suffers while the host of its servers fails. Each fault has a region of its own, and all run at once.
+
+use std::io;
+use std::time::Duration;
+
+use tests::faults::victim::{VictimFault, VictimRegion};
+use tests::wait::pause;
+use tests::workloads::calls::Call;
+use tests::{Lab, seconds};
+
+use crate::report::Row;
+
+/// A call that takes this long has waited for the victim.
+const SLOW: Duration = Duration::from_secs(1);
+
+struct FaultCase {
+    name: &'static str,
+    fault: VictimFault,
+    lasts_s: u64,
+    /// For how long calls to `web` may suffer. None if no call may fail.
+    avoided_within_s: Option<f64>,
+}
+
+const fn of_agent(name: &'static str, fault: VictimFault, lasts_s: u64) -> FaultCase {
+    FaultCase { name, fault, lasts_s, avoided_within_s: None }
+}
+
+const fn of_datapath(name: &'static str, fault: VictimFault, target_s: f64) -> FaultCase {
+    FaultCase { name, fault, lasts_s: 30, avoided_within_s: Some(target_s) }
+}
+
+pub fn measure() -> io::Result<Vec<Row>> {
+    let minutes: u64 =
+        std::env::var("MINUTES").map_or(Ok(18), |text| text.parse()).map_err(io::Error::other)?;
+    let cases = [
+        of_agent("agent stopped", VictimFault::StoppedAgent, 60 * minutes),
+        of_agent("agent frozen", VictimFault::FrozenAgent, 120),
+        of_agent("agent killed", VictimFault::KilledAgent, 30),
+        of_agent("gossip port blocked", VictimFault::BlockedGossip, 50),
+        of_agent("agent killed six times", VictimFault::CrashLoop(seconds(8)), 2),
+        of_datapath("one path broken", VictimFault::BrokenPath, 15.0),
+        of_datapath("inbound packets dropped", VictimFault::Deafness, 8.0),
+        of_datapath("cable pulled", VictimFault::PulledCable, 3.0),
+        of_datapath("engine hung", VictimFault::HungEngine, 3.0),
+    ];
+
+    std::thread::scope(|scope| {
+        let mut runs = Vec::new();
+        for case in &cases {
+            runs.push(scope.spawn(|| run(case)));
+            // The start of one region must not slow down that of the next.
+            pause(seconds(5));
+        }
+
+        let mut rows = Vec::new();
+        for run in runs {
+            rows.extend(run.join().map_err(|_| io::Error::other("a region has failed"))?);
+        }
+        Ok(rows)
+    })
+}
+
+fn run(case: &FaultCase) -> Vec<Row> {
+    let lab = Lab::new("faults");
+    let region = VictimRegion::start(&lab, |host| {
+        if case.fault == VictimFault::HungEngine {
+            host.set("wireguard.backend", "userspace");
+        }
+    });
+    // A fault comes at any moment between two probes.
+    pause(Duration::from_millis(rand::random_range(0..4000)));
+
+    let caller = region.call();
+    region.inflict(case.fault);
+    pause(seconds(case.lasts_s));
+    let calls = caller.stop();
+
+    let Some(target_s) = case.avoided_within_s else {
+        let control = region.db.attached.address.to_string();
+        let (by_address, by_name): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.to == control);
+        return vec![
+            failures(&format!("{}, by name", case.name), &by_name),
+            failures(&format!("{}, by address", case.name), &by_address),
+        ];
+    };
+
+    let mut rows = Vec::new();
+    for name in ["web", "stable-web"] {
+        let suffered =
+            calls.iter().filter(|call| call.to == name && (call.server.is_err() || call.took > SLOW));
+        let last = suffered.map(|call| call.at).max().unwrap_or_default();
+        let metric = format!("{}: the last call to {name} that suffered", case.name);
+        rows.push(Row::figure(metric, "s", last.as_secs_f64()).at_most(target_s));
+    }
+    rows
+}
+
+/// Counts the failed calls, and prints the first few.
+pub fn failures(what: &str, calls: &[Call]) -> Row {
+    let failed = Vec::from_iter(calls.iter().filter(|call| call.server.is_err()));
+    for call in failed.iter().take(3) {
+        eprintln!("{what}: {call:?}");
+    }
+    Row::figure(format!("{what}: failed, of {}", calls.len()), "calls", failed.len() as f64).at_most(0.0)
+}
