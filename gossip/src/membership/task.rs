@@ -35,7 +35,7 @@ use crate::trust::{Trust, TrustStore};
 use exchange::Pulled;
 
 /// Interval between liveness checks. It grows with the number of hosts.
-const CHECK_PAUSE: Duration = Duration::from_millis(100);
+const CHECK_PAUSE: Duration = Duration::from_millis(250);
 const CHECK_PAUSE_PER_HOST: Duration = Duration::from_millis(5);
 /// Minimum time between views, per host in the region. It batches the changes of a busy region.
 const VIEW_PAUSE_PER_HOST: Duration = Duration::from_micros(30);
@@ -349,7 +349,8 @@ impl GossipTask {
 
     fn check_pause(&self) -> Duration {
         let interval = self.context.config.interval;
-        CHECK_PAUSE.min(interval / 4).max(CHECK_PAUSE_PER_HOST * self.hosts()).min(interval)
+        let stabilization = self.context.config.timings.stabilization;
+        CHECK_PAUSE.min(stabilization / 10).max(CHECK_PAUSE_PER_HOST * self.hosts()).min(interval)
     }
 
     fn hosts(&self) -> u32 {

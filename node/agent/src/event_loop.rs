@@ -127,7 +127,7 @@ impl EventLoop {
     ) -> (HostState, DnsService) {
         let mut tick = interval(TICK);
         // Wake often enough to detect a stall before this host acts as a coordinator again.
-        let mut stall_check = interval(self.local.settings.timings.stabilization / 2);
+        let mut stall_check = interval(TICK.min(self.local.settings.timings.stabilization / 2));
         self.update().await;
         loop {
             let (job, is_tick) = tokio::select! {
@@ -240,9 +240,9 @@ impl Publisher {
     }
 }
 
-/// A timer that does not catch up on missed ticks.
+/// A timer that does not catch up on missed ticks. It keeps its phase, so timers that start together wake the agent once.
 pub fn interval(period: Duration) -> Interval {
     let mut interval = tokio::time::interval(period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }

@@ -210,15 +210,17 @@ fn set_draining(local: &mut HostState, draining: bool) {
 
 /// Warns once a minute for as long as no other host is responding, from `hold` after the join.
 async fn warn_if_isolated(handle: Handle, seeds: String, hold: Duration) -> Option<()> {
-    handle.state.clone().wait_for(|state| state.not_joined.is_none()).await.ok()?;
+    let mut states = handle.state.clone();
+    states.wait_for(|state| state.not_joined.is_none()).await.ok()?;
     sleep(hold).await;
     loop {
-        let has_others = handle.state.borrow().gossiped.hosts_up().any(|(host, _)| *host != handle.host);
-        if !has_others {
-            tracing::warn!(
-                "no other host is responding, will retry the seeds ({seeds}); containers on this host keep running"
-            );
-        }
-        sleep(if has_others { TICK } else { ISOLATION_WARNING }).await;
+        states
+            .wait_for(|state| state.gossiped.hosts_up().all(|(host, _)| *host == handle.host))
+            .await
+            .ok()?;
+        tracing::warn!(
+            "no other host is responding, will retry the seeds ({seeds}); containers on this host keep running"
+        );
+        sleep(ISOLATION_WARNING).await;
     }
 }

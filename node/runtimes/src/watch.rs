@@ -71,8 +71,10 @@ pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
         // would lose its address.
         let is_unidentified = |entry: &Entry| entry.endpoint_id().is_some() && !entry.is_identified();
         let mut state = watcher.api.state.clone();
-        tokio::time::sleep(RECONNECT_DELAYS[0]).await;
-        _ = timeout(RECONNECT_DELAYS[1], state.wait_for(|now| now.journal.live().any(is_unidentified))).await;
+        let starting = state.wait_for(|now| now.journal.live().any(is_unidentified));
+        if timeout(RECONNECT_DELAYS[1], starting).await.is_ok() {
+            tokio::time::sleep(RECONNECT_DELAYS[0]).await;
+        }
     }
 }
 

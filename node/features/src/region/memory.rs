@@ -30,9 +30,9 @@ struct HostHistory {
 pub(super) async fn keep(handle: Handle, identity: Arc<Identity>) -> Result<(), Error> {
     let mut history = HostHistory::default();
     let mut told = None;
+    let mut tick = interval(TICK);
     handle.state.clone().wait_for(|state| state.not_joined.is_none()).await.map_err(|_| Error::stopping())?;
 
-    let mut tick = interval(TICK);
     loop {
         tick.tick().await;
         let identity = identity.clone();
