@@ -57,6 +57,12 @@ impl Host {
         self.site.underlay.run(&format!("ip link set p{} down", self.number));
     }
 
+    /// Kills the agent and pulls the cable. With a cable, its containers would still answer and keep their names.
+    pub fn die(&self) {
+        self.cut();
+        self.kill_agent();
+    }
+
     /// Reconnects the host to the underlay.
     pub fn heal(&self) {
         self.site.underlay.run(&format!("ip link set p{} up", self.number));

@@ -74,8 +74,9 @@ fn each_change_of_a_container_is_an_event() {
     shop.host.shell("warren drain late").ok();
 
     // docker-socket-proxy#62: the stream is older than the timeout for idle connections by now.
-    shop.host.kill_agent();
+    shop.host.die();
     wait_for_event(&mut events, "die", "slow");
+    shop.host.heal();
     shop.host.restart_agent();
     wait_for_event(&mut events, "start", "slow");
 }

@@ -40,9 +40,10 @@ fn findings_end_with_their_causes() {
         assert!(a.get("/").unwrap().body.contains("host b has been dead"));
         let doctor = super::doctor::doctor(a, &[]);
         assert!(doctor.code == 7 && doctor.stdout.contains("\"host-dead\""), "{doctor:?}");
+        b.heal();
         b.restart_agent();
     };
-    break_and_undo(a, ("host-dead", "host b"), seconds(30), || b.kill_agent(), shown_everywhere);
+    break_and_undo(a, ("host-dead", "warren hosts rm b"), seconds(30), || b.die(), shown_everywhere);
     assert_eq!(findings(a), []);
 }
 
