@@ -337,12 +337,14 @@ pub enum EchoResult {
 pub struct TunnelProbe {
     /// The members to try, in turn.
     pub pairs: Vec<ProbePair>,
+    /// If set, the probe also finds out whether this port of the first pair is closed.
+    pub wireguard_port: Option<u16>,
     /// How long to keep trying.
     pub timeout: Duration,
 }
 
 /// Two members of a network.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProbePair {
     /// The member on this host.
     pub from: String,
@@ -350,8 +352,8 @@ pub struct ProbePair {
     pub to: Ipv4Addr,
 }
 
-/// The result of a tunnel probe, from worst to best.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The result of a tunnel probe.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelReply {
     /// No socket could be opened, which says nothing about the other host.
     NotSent,
@@ -361,6 +363,8 @@ pub enum TunnelReply {
     PingOnly,
     /// A datagram arrived, as WireGuard's would.
     Udp,
+    /// A datagram arrived, but the other member of this pair has no WireGuard any more.
+    Closed(ProbePair),
 }
 
 /// How a caller names a container's namespace.

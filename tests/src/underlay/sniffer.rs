@@ -201,7 +201,11 @@ fn kind(frame: &[u8]) -> Option<Kind> {
         [kind @ 1..=4, 0, 0, 0, ..] if [source, destination] == [WIREGUARD_PORT; 2] => {
             Some(Kind::Wireguard(*kind))
         }
-        _ if destination == DISCARD_PORT && message.iter().all(|byte| *byte == 0) => Some(Kind::Probe),
+        _ if matches!(destination, DISCARD_PORT | WIREGUARD_PORT)
+            && message.iter().all(|byte| *byte == 0) =>
+        {
+            Some(Kind::Probe)
+        }
         _ => None,
     }
 }

@@ -31,6 +31,8 @@ struct RunningProbe<'a> {
     datagrams: Vec<Socket>,
     pings: Vec<Socket>,
     ping_id: u16,
+    /// It sends first, so its refusal arrives before any other answer.
+    to_wireguard: Option<Socket>,
     reply: TunnelReply,
 }
 
@@ -50,7 +52,7 @@ pub(super) fn run(host: &Host, probes: &[TunnelProbe]) -> Vec<TunnelReply> {
         // An interrupted wait is repeated.
         let _ = poll(&mut watched, Some(&time));
     }
-    running.iter().map(|probe| probe.reply).collect()
+    running.into_iter().map(|probe| probe.reply).collect()
 }
 
 impl RunningProbe<'_> {
@@ -62,6 +64,7 @@ impl RunningProbe<'_> {
             datagrams: Vec::new(),
             pings: Vec::new(),
             ping_id: rand::random(),
+            to_wireguard: None,
             reply: TunnelReply::NotSent,
         }
     }
@@ -72,7 +75,8 @@ impl RunningProbe<'_> {
         let is_due = Instant::now() >= due;
         self.receive();
 
-        if self.reply > TunnelReply::Lost || (is_due && self.attempts == ATTEMPTS) {
+        let is_answered = !matches!(self.reply, TunnelReply::NotSent | TunnelReply::Lost);
+        if is_answered || (is_due && self.attempts == ATTEMPTS) {
             self.due = None;
         } else if is_due {
             let pair = &self.probe.pairs[self.attempts as usize % self.probe.pairs.len()];
@@ -90,6 +94,10 @@ impl RunningProbe<'_> {
         let to = SocketAddrV4::new(pair.to, DISCARD_PORT);
 
         netns::enter(binding.as_fd(), || {
+            if let Some(port) = self.probe.wireguard_port.filter(|_| self.attempts == 0) {
+                let wireguard = SocketAddrV4::new(pair.to, port);
+                self.to_wireguard = Some(send_once(Type::DGRAM, Protocol::UDP, wireguard, &PAYLOAD)?);
+            }
             self.datagrams.push(send_once(Type::DGRAM, Protocol::UDP, to, &PAYLOAD)?);
             if self.attempts > 0 {
                 let ping = echo::request(self.ping_id, PACKET_BYTES);
@@ -106,12 +114,17 @@ impl RunningProbe<'_> {
                 self.reply = TunnelReply::PingOnly;
             }
         }
-        for socket in &mut self.datagrams {
-            if socket.read(&mut packet).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
-                self.reply = TunnelReply::Udp;
-            }
+        if self.datagrams.iter().any(is_refused) {
+            self.reply = TunnelReply::Udp;
+        }
+        if self.to_wireguard.as_ref().is_some_and(is_refused) {
+            self.reply = TunnelReply::Closed(self.probe.pairs[0].clone());
         }
     }
+}
+
+fn is_refused(mut socket: &Socket) -> bool {
+    socket.read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Returns the socket that gets the answer.

@@ -16,6 +16,7 @@ use gossip::{Liveness, Timings, View};
 use netplumb::kernel::{Kernel, TunnelProbe, TunnelReply};
 use node_agent::{Handle, interval};
 use node_state::error::Error;
+use node_state::host::projection::WIREGUARD_PORT;
 use node_state::host::{EventKind, TunnelStates};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ pub(super) use self::outages::Tunnels;
 
 use self::outages::TunnelChange;
 use self::schedule::ProbeSchedule;
-use self::targets::TunnelTargets;
+use self::targets::{ClosedPairs, TunnelTargets};
 
 /// A kernel sends each peer one ICMP error a second.
 const TICK_MIN: Duration = Duration::from_secs(1);
@@ -37,6 +38,7 @@ struct TunnelProber {
     /// The view in which the targets were found.
     view: Arc<View>,
     targets: TunnelTargets,
+    closed: ClosedPairs,
     schedule: ProbeSchedule,
     /// What the host's state was last told. None if the view has changed since.
     published: Option<TunnelStates>,
@@ -61,6 +63,7 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         timings,
         view: Arc::default(),
         targets: TunnelTargets::new(),
+        closed: ClosedPairs::new(),
         schedule,
         published: None,
         report,
@@ -110,9 +113,11 @@ impl TunnelProber {
             return Ok(());
         }
 
+        self.closed.retain(|id, _| view.hosts.get(id).is_some_and(|host| !host.liveness.is_up()));
+        let closed = self.closed.clone();
         self.view = view;
         self.published = None;
-        self.targets = self.handle.change(|local| targets::find(local)).await?;
+        self.targets = self.handle.change(move |local| targets::find(local, &closed)).await?;
         self.schedule.follow(&self.targets);
         self.report.send_if_modified(|tunnels| {
             tunnels.silent.retain(|host, _| self.is_expected_to_answer(host));
@@ -138,8 +143,10 @@ impl TunnelProber {
         for host in hosts {
             // A suspect has half of this silence left, so its probe ends before it is dead.
             let timeout = self.timings.silence_min * 3 / 8 + self.handle.allowance(&host);
-            let pairs = self.targets[&host].pairs.clone();
-            probes.insert(host, TunnelProbe { pairs, timeout });
+            let target = &self.targets[&host];
+            // The kernel answers even if the engine has died with the agent, or the container has exited.
+            let wireguard_port = (!target.liveness.is_up()).then_some(WIREGUARD_PORT);
+            probes.insert(host, TunnelProbe { pairs: target.pairs.clone(), wireguard_port, timeout });
         }
         probes
     }
@@ -157,11 +164,16 @@ impl TunnelProber {
         let now = Instant::now();
         let mut arrivals = Vec::new();
         for (host, reply) in replies {
-            self.schedule.record(&host, reply, now);
-            if matches!(reply, TunnelReply::Lost | TunnelReply::PingOnly) {
+            self.schedule.record(&host, &reply, now);
+            if !matches!(reply, TunnelReply::Udp | TunnelReply::NotSent) {
                 tracing::debug!(%host, ?reply, "a tunnel probe has failed");
             }
-            if reply != TunnelReply::NotSent && self.is_expected_to_answer(&host) {
+
+            if let TunnelReply::Closed(pair) = reply {
+                self.closed.entry(host).or_default().insert(pair);
+                // The targets have to be found again.
+                self.view = Arc::default();
+            } else if reply != TunnelReply::NotSent && self.is_expected_to_answer(&host) {
                 arrivals.push((host, reply == TunnelReply::Udp));
             }
         }

@@ -227,6 +227,23 @@ fn lost_probes_a_new_client_and_our_own_stall_move_no_traffic() {
     region.wait_for("reach", "without-agent");
 }
 
+#[test]
+fn a_host_without_an_agent_keeps_its_names_only_while_some_wireguard_runs_there() {
+    let lab = Lab::new("no-engine");
+    let region = VictimRegion::start(&lab, |host| _ = host.set("wireguard.backend", "userspace"));
+
+    region.inflict(VictimFault::KilledAgent);
+    region.wait_for("reach", "without-agent");
+    region.victim.kill_engine();
+    region.wait_for("reach", "down");
+    wait_for_addresses(&region, "db", &[]);
+
+    region.repair(VictimFault::KilledAgent);
+    region.wait_until_healthy();
+    region.inflict(VictimFault::KilledAgent);
+    region.wait_for("reach", "without-agent");
+}
+
 /// weave#3773
 #[test]
 fn a_hung_engine_is_avoided_and_replaced_but_a_slow_one_stays() {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::targets::{TunnelTarget, TunnelTargets};
 
-/// How many probes run at a time, and how many of those may be routine. Each has up to nine sockets.
+/// How many probes run at a time, and how many of those may be routine. Each has up to ten sockets.
 const RUNNING_MAX: usize = 128;
 const ROUTINE_MAX: usize = 64;
 /// How many probes in a row must be lost, unless the agent has fallen silent too.
@@ -105,12 +105,14 @@ impl ProbeSchedule {
         hosts
     }
 
-    pub(super) fn record(&mut self, id: &HostId, reply: TunnelReply, now: Instant) {
+    pub(super) fn record(&mut self, id: &HostId, reply: &TunnelReply, now: Instant) {
         let Some(history) = self.hosts.get_mut(id) else { return };
         history.is_running = false;
 
         match reply {
             TunnelReply::NotSent => {}
+            // The next member may still run.
+            TunnelReply::Closed(_) => history.is_urgent = true,
             TunnelReply::Lost => {
                 history.losses = history.losses.saturating_add(1);
                 history.lost_at = Some(now);

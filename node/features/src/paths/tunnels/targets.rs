@@ -1,6 +1,6 @@
 //! Which hosts are probed, and between which members. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::Liveness;
 use gossip::id::{HostId, NetworkId};
@@ -25,7 +25,10 @@ pub(super) struct TunnelTarget {
 
 pub(super) type TunnelTargets = BTreeMap<HostId, TunnelTarget>;
 
-pub(super) fn find(local: &HostState) -> TunnelTargets {
+/// The pairs whose other member has lost its WireGuard, by host. Only that host's agent could restore it.
+pub(super) type ClosedPairs = BTreeMap<HostId, BTreeSet<ProbePair>>;
+
+pub(super) fn find(local: &HostState, closed: &ClosedPairs) -> TunnelTargets {
     // A silent agent has no peers for newer members, so the oldest come first.
     let mut own = Vec::from_iter(local.journal.live().filter(|entry| entry.state == MemberState::Ready));
     own.sort_by_key(|entry| entry.counter);
@@ -36,19 +39,24 @@ pub(super) fn find(local: &HostState) -> TunnelTargets {
         let count = used.entry(entry.network).or_default();
         *count += 1;
         if *count <= OWN_MEMBERS_PER_NETWORK {
-            add_pairs(local, entry, &mut targets);
+            add_pairs(local, entry, closed, &mut targets);
         }
     }
     targets
 }
 
-fn add_pairs(local: &HostState, entry: &Entry, targets: &mut TunnelTargets) {
+fn add_pairs(local: &HostState, entry: &Entry, closed: &ClosedPairs, targets: &mut TunnelTargets) {
     // Only holders: at any other member's address, its replacement would answer.
     let holders = local.resources.ledger.claims(entry.network).holders();
     for holder in holders.filter(|holder| holder.host != local.here.host) {
         let Some(host) = local.view.hosts.get(&holder.host) else { continue };
         let record = host.records.members.get(&(entry.network, holder.member.clone()));
         let Some(record) = record.filter(|record| record.state == MemberState::Ready) else { continue };
+
+        let pair = ProbePair { from: entry.member.to_string(), to: record.address };
+        if closed.get(&holder.host).is_some_and(|pairs| pairs.contains(&pair)) {
+            continue;
+        }
 
         let target = targets.entry(holder.host.clone()).or_insert_with(|| TunnelTarget {
             liveness: host.liveness,
@@ -57,7 +65,7 @@ fn add_pairs(local: &HostState, entry: &Entry, targets: &mut TunnelTargets) {
         });
         let from_member = target.pairs.iter().filter(|pair| pair.from == entry.member.as_str()).count();
         if target.pairs.len() < PAIRS_MAX && from_member < PAIRS_PER_MEMBER {
-            target.pairs.push(ProbePair { from: entry.member.to_string(), to: record.address });
+            target.pairs.push(pair);
         }
     }
 }

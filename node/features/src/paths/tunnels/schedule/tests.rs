@@ -41,7 +41,7 @@ impl ProbedRegion {
             ticks += 1;
         }
         for host in hosts {
-            self.schedule.record(&host, reply, self.now);
+            self.schedule.record(&host, &reply, self.now);
         }
         ticks
     }
@@ -59,7 +59,7 @@ fn only_two_lost_probes_in_a_row_silence_a_tunnel() {
         region.probe(TunnelReply::Udp);
 
         for reply in [TunnelReply::Lost, TunnelReply::PingOnly, TunnelReply::NotSent, TunnelReply::Lost] {
-            region.probe(reply);
+            region.probe(reply.clone());
             assert_eq!(region.states(), [TunnelState::Answers], "{liveness:?}, after {reply:?}");
         }
         assert_eq!(region.probe(TunnelReply::Lost), 0);
