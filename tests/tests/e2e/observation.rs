@@ -4,7 +4,7 @@ mod advice;
 mod api;
 mod autoscaling;
 mod counters;
-mod doctor;
+pub mod doctor;
 mod explain;
 mod findings;
 mod map;

@@ -9,7 +9,7 @@ use gossip::quic::Links;
 use gossip::view::Host;
 use node_agent::AgentState;
 use node_state::finding::{Finding, Impact};
-use node_state::host::projection;
+use node_state::host::projection::{self, HostReach};
 use node_state::text::{allow_udp, duration, some_names};
 use tokio::time::Instant;
 
@@ -27,7 +27,8 @@ pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     let has_relay = no_relay.is_none();
     findings.extend(no_relay);
     for (id, host) in state.view.remaining_hosts() {
-        findings.extend(of_path(paths, state, (id, host), broken.get(id).copied(), has_relay));
+        let fault = of_path(paths, state, (id, host), broken.get(id).copied(), has_relay);
+        findings.extend(fault.or_else(|| blocked_host(state, id, host)));
         findings.extend(slow_line(paths, id));
     }
     findings.extend(other_vxlan_port(state));
@@ -87,6 +88,18 @@ fn of_path(
             Some(Finding::problem("link-silent", Impact::Datapath, id, what, "run `warren explain`"))
         }
     }
+}
+
+/// Calls avoid a host long before its silent tunnel counts as a problem.
+fn blocked_host(state: &AgentState, id: &HostId, host: &Host) -> Option<Finding> {
+    if host.liveness != Liveness::Alive || HostReach::of(&state.view, host) != HostReach::Blocked {
+        return None;
+    }
+
+    let cause = if host.records.host.engine_down { "its engine does not respond" } else { "probes are lost" };
+    let what = format!("calls avoid the containers on {id} if they can, because {cause}");
+    let fix = format!("if this lasts, run `warren doctor` here and on {id}");
+    Some(Finding::warning("host-blocked", id, what, fix))
 }
 
 fn slow_line(paths: &Paths, id: &HostId) -> Option<Finding> {

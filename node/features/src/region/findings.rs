@@ -190,7 +190,7 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
 fn dead_agent(id: &HostId, host: &Host, outage: &str) -> Finding {
     let what = format!("{outage}. Only its agent is down, and its containers still answer");
     let fix = format!(
-        "start its agent, and allow UDP {} to it; until then, new containers cannot reach those on {id}",
+        "start or restart its agent, and allow UDP {} to it; until then, new containers cannot reach those on {id}",
         host.address.port()
     );
     Finding::problem("host-dead", Impact::Containers, id, what, fix).follows_from_silence()

@@ -71,6 +71,9 @@ pub fn suffer_faults_of_the_path(prepare: impl Fn(&Host)) {
         if fault == VictimFault::BrokenPath {
             region.wait_for("reach", "blocked");
             wait_for_addresses(&region, "db", &[&region.db]);
+            wait_for_finding(&region.near, ("host-blocked", "probes are lost"), seconds(5));
+            let diagnosis = crate::observation::doctor::doctor(&region.near, &[]);
+            assert!(diagnosis.stdout.contains("to victim: no reply"), "{diagnosis:?}");
         }
         wait_until_victim_is_avoided(&region);
         if fault == VictimFault::PulledCable {
@@ -145,6 +148,10 @@ fn commands_tell_a_dead_agent_from_a_dead_host() {
     assert_eq!(region.near.shell("warren ps --all").stdout.matches("no-agent").count(), 4);
     let explained = region.near.shell(explain);
     assert!(explained.code == 7 && explained.stdout.contains("its containers still answer"), "{explained:?}");
+
+    let _newcomer = CalledApp::start(&region.near, "newcomer", &[]);
+    let explained = region.near.shell("warren explain newcomer db");
+    assert!(explained.stdout.contains("have started since it fell silent"), "{explained:?}");
 
     region.victim.cut();
     wait_for_finding(&region.near, ("host-dead", "warren hosts rm victim"), seconds(20));

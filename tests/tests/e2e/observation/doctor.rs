@@ -9,7 +9,7 @@ use tests::process;
 use tests::{Host, Lab, Outcome, eventually, seconds, want};
 
 /// Runs `warren doctor` as root on the host.
-pub(super) fn doctor(host: &Host, more: &[&str]) -> Outcome {
+pub fn doctor(host: &Host, more: &[&str]) -> Outcome {
     let (socket, config) = (host.socket(), host.dir().join("agent.toml"));
     let mut command = host.netns().command(&process::warren().display().to_string());
     command.arg("--socket").arg(socket).args(["-o", "json", "doctor", "--config"]).arg(config);

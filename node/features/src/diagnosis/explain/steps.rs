@@ -131,16 +131,28 @@ impl PathCheck<'_> {
         let near = agent(self.from, self.to, self.near);
         let mut far = agent(self.to, self.from, self.far);
 
-        if self.far.state.is_err()
-            && let Some(probes) = &self.near.probes
-        {
-            if probes.inside.arrived() {
-                far.detail += "; its containers still answer";
-            } else if !probes.fabric.arrived() {
-                far.detail += "; its tunnel is silent too, so the host may be down";
-            }
+        if self.far.state.is_err() {
+            far.detail.extend(self.kind_of_outage().map(|kind| format!("; {kind}")));
         }
         [near, far]
+    }
+
+    /// What the near host knows about a far one whose agent has not responded.
+    fn kind_of_outage(&self) -> Option<&'static str> {
+        let probes = self.near.probes.as_ref()?;
+        let other = self.near.state.as_ref().ok()?.other.as_ref()?;
+
+        if other.liveness == "alive" {
+            Some("its heartbeats still arrived, so the cause may also be the path to it, or its engine")
+        } else if probes.inside.arrived() {
+            Some("its containers still answer")
+        } else if probes.fabric.arrived() {
+            None
+        } else if other.is_last_resort || other.liveness == "restarting" {
+            Some("containers that have started since it fell silent cannot reach that host")
+        } else {
+            Some("its tunnel is silent too, so the host may be down")
+        }
     }
 
     fn underlay(&self) -> Step {
