@@ -112,6 +112,11 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     let wanted = |name: &str| selected.is_empty() || selected.iter().any(|selected| selected == name);
+    // SAFETY: no other thread has started yet.
+    if let Err(error) = unsafe { tests::isolation::isolate_process() } {
+        eprintln!("cannot hide this machine's runtimes: {error}");
+        return ExitCode::FAILURE;
+    }
     if let Some(dir) = env::var_os(INSIDE) {
         return inside(Path::new(&dir), wanted);
     }
@@ -212,11 +217,6 @@ fn enter(target: &Path) -> ExitCode {
 }
 
 fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
-    // SAFETY: no other thread has started yet.
-    if let Err(error) = unsafe { tests::isolation::isolate_process() } {
-        eprintln!("cannot hide this machine's runtimes: {error}");
-        return ExitCode::FAILURE;
-    }
     let target = target_dir(dir);
     let agent = || {
         report::machine(dir);
