@@ -216,6 +216,11 @@ uuid_id!(
 );
 
 impl MemberId {
+    /// Sorts before all ids, and is not one itself.
+    pub(crate) fn lower_bound() -> Self {
+        Self(Default::default())
+    }
+
     /// A new random id.
     pub fn random() -> Self {
         Self(format!("{:016x}", rand::random::<u64>()).into())

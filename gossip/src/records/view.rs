@@ -50,6 +50,14 @@ impl HostRecords {
         networks.chain(members).chain(std::iter::once_with(|| Record::Host(self.host.clone())))
     }
 
+    /// Its members in one network, including released ones.
+    pub fn members_in(&self, network: NetworkId) -> impl Iterator<Item = (&MemberId, &MemberRecord)> {
+        let from_first = self.members.range((network, MemberId::lower_bound())..);
+        from_first
+            .take_while(move |((of, _), _)| *of == network)
+            .map(|((_, member), record)| (member, record))
+    }
+
     /// All records and the seal in wire format.
     pub(crate) fn key_values(&self) -> BTreeMap<String, String> {
         let records = self.iter().map(|record| (record.key().to_string(), record.encode()));
@@ -68,7 +76,7 @@ impl HostRecords {
             Some(_) => {
                 matches!(&record.keeper, Some(Keeper::Creator(host)) if *host == self.host.name.node_id())
             }
-            None => !self.members.keys().any(|(of, _)| *of == network),
+            None => self.members_in(network).next().is_none(),
         }
     }
 
@@ -297,7 +305,7 @@ impl View {
     /// Whether a host publishes this network for any reason other than addresses in cool-down.
     pub fn is_in_use(&self, network: NetworkId) -> bool {
         self.hosts.values().filter(|host| host.records.networks.contains_key(&network)).any(|host| {
-            let mut members = host.records.members.iter().filter(|((of, _), _)| *of == network).peekable();
+            let mut members = host.records.members_in(network).peekable();
             members.peek().is_none() || members.any(|(_, member)| member.state != MemberState::Released)
         })
     }
@@ -336,6 +344,17 @@ impl View {
                 .members
                 .iter()
                 .map(move |((network, member), record)| (id, host.liveness, network, member, record))
+        })
+    }
+
+    /// Those of them that are in one network. The cost does not grow with the other networks.
+    pub fn members_in(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (&HostId, &MemberId, &MemberRecord)> {
+        let hosts = self.hosts.iter().filter(|(_, host)| host.has_datapath());
+        hosts.flat_map(move |(id, host)| {
+            host.records.members_in(network).map(move |(member, record)| (id, member, record))
         })
     }
 

@@ -28,10 +28,7 @@ pub type Confirmations = BTreeMap<HostId, Result<(), String>>;
 /// The hosts with members of a network, live or not.
 pub fn hosts_of(view: &View, network: NetworkId) -> impl Iterator<Item = (&HostId, &Host)> {
     view.hosts.iter().filter(move |(_, host)| {
-        host.records
-            .members
-            .iter()
-            .any(|((of, _), record)| *of == network && record.state != MemberState::Released)
+        host.records.members_in(network).any(|(_, record)| record.state != MemberState::Released)
     })
 }
 

@@ -37,10 +37,7 @@ impl NamespaceKey {
     /// The names in this namespace of all members in the view, also of released ones and of those on dead hosts.
     fn names(&self, view: &View) -> BTreeSet<Name> {
         let mut names = BTreeSet::new();
-        for (_, _, network, _, record) in view.members() {
-            if *network != self.network {
-                continue;
-            }
+        for (_, _, record) in view.members_in(self.network) {
             // Only the pods of a StatefulSet keep their own names.
             let aliases = record.discovery.aliases.iter().filter(|_| record.ordinal_chosen);
             for name in record.app_name.iter().chain(aliases) {

@@ -87,10 +87,7 @@ fn replaces(new: &Listener, old: &Listener) -> bool {
 pub(crate) fn of_network(view: &View, network: NetworkId) -> Vec<Replica<'_>> {
     let mut replicas = Vec::new();
     for (id, host) in view.hosts_up() {
-        for ((its_network, member), record) in &host.records.members {
-            if *its_network != network {
-                continue;
-            }
+        for (member, record) in host.records.members_in(network) {
             let readiness = Readiness::of(view, host, record);
             if readiness != Readiness::Released {
                 replicas.push(Replica { host: id, member, record, readiness });

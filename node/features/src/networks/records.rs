@@ -105,13 +105,13 @@ pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId
             return Err(used_by_guest(written, &guest.name, &local.here.host));
         }
     }
-    for (host, _, of, _, record) in local.view.members() {
-        if *of == network && record.discovery.guest && record.state != MemberState::Released {
+    for (host, _, record) in local.view.members_in(network) {
+        if record.discovery.guest && record.state != MemberState::Released {
             return Err(used_by_guest(written, &record.process_type, host));
         }
     }
-    let live = local.view.members().filter(|(.., record)| record.state != MemberState::Released);
-    let members = live.filter(|(_, _, of, ..)| **of == network).count();
+    let live = local.view.members_in(network).filter(|(.., record)| record.state != MemberState::Released);
+    let members = live.count();
     if members > 0 {
         return Err(Error::conflict(format!("{written} has {}", count(members, "member")))
             .hint(format!("detach them first; `warren ps --all --network {written}` lists them")));

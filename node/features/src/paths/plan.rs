@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use gossip::View;
-use gossip::id::HostId;
+use gossip::id::{HostId, NetworkId};
 use gossip::quic::{Contact, LinkPlan, LinkRoute};
 use gossip::stand_in::is_stand_in;
 use gossip::view::Host;
@@ -147,7 +147,7 @@ fn choose_relays(view: &View, tries_more: bool) -> Vec<(&HostId, &Host)> {
 
 /// Whether both hosts have members in one network.
 pub fn share_network(view: &View, own: &HostId, other: &Host) -> bool {
-    let has = |host: &Host, network| host.records.members.keys().any(|(of, _)| of == network);
+    let has = |host: &Host, network: &NetworkId| host.records.members_in(*network).next().is_some();
     view.hosts.get(own).is_some_and(|own| {
         let mut both =
             other.records.networks.keys().filter(|network| own.records.networks.contains_key(network));

@@ -53,10 +53,10 @@ pub struct Directory {
 impl Directory {
     /// The members of `network` in the view.
     pub fn new(view: &View, network: NetworkId) -> Directory {
-        let mut members: Vec<_> = view.members().filter(|(_, _, of, ..)| **of == network).collect();
+        let mut members: Vec<_> = view.members_in(network).collect();
         members.sort_by_key(|(.., record)| (record.state == MemberState::Released, record.counter));
         let mut parties = BTreeMap::new();
-        for (host, _, _, member, record) in members {
+        for (host, member, record) in members {
             parties.entry(record.address).or_insert_with(|| Arc::new(Party::new(host, member, record)));
         }
         Directory { network, parties, prefix: address6(network, Ipv4Addr::UNSPECIFIED).into() }

@@ -85,8 +85,8 @@ impl<'s> Sightings<'s> {
         for network in state.journal.networks() {
             // Rules treat the members of an app alike, so one on each host stands for the others.
             let mut apps: BTreeMap<AppSelector, BTreeMap<_, _>> = BTreeMap::new();
-            for (host, _, of, member, record) in state.view.members() {
-                if *of == network && record.state == MemberState::Ready {
+            for (host, member, record) in state.view.members_in(network) {
+                if record.state == MemberState::Ready {
                     let end = ConnectionEnd { host: host.clone(), member: member.clone() };
                     apps.entry(AppSelector::of(record)).or_default().insert(host, end);
                 }
@@ -158,8 +158,8 @@ impl<'s> Sightings<'s> {
 
 fn stable_members(state: &AgentState, network: NetworkId) -> BTreeMap<IpAddr, ConnectionEnd> {
     let mut members = BTreeMap::new();
-    for (host, _, of, member, record) in state.view.members() {
-        if *of == network && record.state == MemberState::Ready {
+    for (host, member, record) in state.view.members_in(network) {
+        if record.state == MemberState::Ready {
             for name in StableName::all_of(network, record) {
                 let end = ConnectionEnd { host: host.clone(), member: member.clone() };
                 members.insert(name.address(network).into(), end);

@@ -10,7 +10,7 @@ use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::liveness::Liveness;
 use gossip::record::{COUNTER_MAX, MemberRecord, MemberState, NetworkRecord};
-use gossip::view::{Host, HostChange, HostRecords, TunnelState, VanishedMember};
+use gossip::view::{Host, HostChange, TunnelState, VanishedMember};
 
 use super::MemberKey;
 use super::changed_networks::ChangedNetworks;
@@ -119,7 +119,7 @@ impl Ledger {
         if is_new {
             let mut claims = Claims::default();
             for (id, host) in &view.hosts {
-                for (member, record) in members_of(&host.records, network) {
+                for (member, record) in host.records.members_in(network) {
                     claims.add(record, claim(id, host, member, record));
                 }
             }
@@ -301,11 +301,6 @@ fn claim(id: &HostId, host: &Host, member: &MemberId, record: &MemberRecord) -> 
 fn retained_claim(host: &HostId, member: &MemberId, vanished: &VanishedMember) -> Claim {
     let (state, counter) = (ClaimState::Retained(vanished.since), vanished.record.counter);
     Claim { state, counter, host: host.clone(), member: member.clone(), is_dead: false }
-}
-
-fn members_of(records: &HostRecords, network: NetworkId) -> impl Iterator<Item = (&MemberId, &MemberRecord)> {
-    let members = records.members.iter().filter(move |((of, _), _)| *of == network);
-    members.map(|((_, member), record)| (member, record))
 }
 
 /// A limited host must not use up the region's clock, so only the lower half of its counters advances it. The same goes for
