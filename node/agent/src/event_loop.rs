@@ -7,6 +7,7 @@ use std::time::Duration;
 use gossip::record::{HostRecord, Key, Record};
 use gossip::{Change, Gossip, PublishErrors};
 use netplumb::kernel::Kernel;
+use node_state::host::allocation::Ledger;
 use node_state::host::model::{Item, ItemId, Journal};
 use node_state::host::{Event, HostState, KernelStatus, Target};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -66,8 +67,9 @@ impl RunningLoop {
         let persisting =
             tokio::spawn(persist(store.clone(), stored, journals, report, local.metrics.clone()));
         let (events, logs) = watch::channel(Arc::default());
+        let networks = Ledger::from_view(&local.gossiped).networks;
         let (state, states) =
-            watch::channel(AgentState { view: local.gossiped.clone(), ..AgentState::of(&local) });
+            watch::channel(AgentState { view: local.gossiped.clone(), networks, ..AgentState::of(&local) });
         let ((jobs, submitted), (stop, stopped)) = (mpsc::channel(JOBS_MAX), oneshot::channel());
         let gossip = GossipSlot::default();
         let handle = Handle {

@@ -8,6 +8,7 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::Key;
 use netplumb::state::Desired;
 use node_state::host::allocation::Ledger;
+use node_state::host::allocation::networks::Networks;
 use node_state::host::model::Journal;
 use node_state::host::policy::{RuleStanding, RuleSync};
 use node_state::host::projection::LocalHost;
@@ -25,6 +26,8 @@ pub struct AgentState {
     pub view: Arc<View>,
     /// The same as gossip has merged it, with the late claims.
     pub gossiped: Arc<View>,
+    /// The networks in the view.
+    pub networks: Networks,
     /// This host's members.
     pub journal: Arc<Journal>,
     /// DNS zones of the networks with members here.
@@ -76,6 +79,7 @@ impl AgentState {
         AgentState {
             view: local.view.clone(),
             gossiped: local.gossiped.clone(),
+            networks: local.resources.ledger.networks.clone(),
             journal: local.journal.clone(),
             zones: Arc::default(),
             namespaces: NamespaceNames::default(),
@@ -109,8 +113,13 @@ impl AgentState {
         issuers.min_by_key(|(id, host)| (**id != self.here.host, host.liveness)).map(|(id, _)| id)
     }
 
-    /// Who holds which resources in the view.
+    /// Who holds which resources in the view. Reads all members of the region.
     pub fn ledger(&self) -> Ledger {
-        Ledger::from_view(&self.view)
+        Ledger::of_region(&self.view, self.networks.clone())
+    }
+
+    /// Who holds which resources in one network.
+    pub fn ledger_of(&self, network: NetworkId) -> Ledger {
+        Ledger::of_network(&self.view, self.networks.clone(), network)
     }
 }

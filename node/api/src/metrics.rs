@@ -11,8 +11,7 @@ use super::v1::status::{self, NetworkClaims};
 
 /// The metrics of the agent, its members and the engine.
 pub(super) fn sample(metrics: &Metrics, state: &AgentState, ledger: &Ledger, traffic: &[Traffic]) -> Samples {
-    let names =
-        ledger.networks.iter().filter_map(|(id, record)| Some((id.to_string(), record.name?.to_string())));
+    let names = ledger.networks.names().map(|(id, name)| (id.to_string(), name.to_string()));
     let mut samples = Samples::new(names.collect());
     agent(&mut samples, state);
     members(&mut samples, state, ledger);

@@ -102,7 +102,7 @@ fn report_vxlan_port(findings: &Findings, config: Arc<Config>) {
 fn taken_vnis(port: u16, ledger: &Ledger) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (device, vni) in netplumb::vxlan_devices(port).unwrap_or_default() {
-        let Some((id, _)) = ledger.networks.iter().find(|(_, record)| record.vni == vni) else { continue };
+        let Some(id) = ledger.networks.vni_holder(vni) else { continue };
         let network = ledger.networks.written(id);
         let what =
             format!("the VXLAN device {device} has VNI {vni}, so no container here can join {network}");

@@ -138,7 +138,7 @@ impl<K: Kernel> Guests<K> {
         tracing::info!(guest = %guest.name, expires_s = guest.expires_s, "added a guest");
 
         let state = self.handle.snapshot();
-        let known = state.ledger().networks;
+        let known = &state.networks;
         let networks = Vec::from_iter(
             guest.networks.iter().filter_map(|joined| known.get(joined.network.id(&state.here.region))),
         );

@@ -18,7 +18,6 @@ use node_features::networks::records::remove_if_unused;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};
-use node_state::host::allocation::networks::Networks;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -130,22 +129,24 @@ impl WantedNetworks {
             return WantedNetworks { is_leaving, ..WantedNetworks::default() };
         }
         let hosts = || view.remaining_hosts().map(|(_, host)| &host.records);
-        let published =
-            BTreeSet::from_iter(view.hosts.values().flat_map(|host| host.records.networks.keys()));
         let mut announced = BTreeSet::from_iter(hosts().flat_map(|of| &of.host.removed_networks).copied());
         let mut removed = announced.clone();
         removed.extend(journal.host.removals.networks.iter().map(|(id, _)| id));
         removed.retain(|id| {
-            !(published.contains(id) && (view.is_in_use(*id) || journal.created_networks().contains_key(id)))
+            !(state.networks.get(*id).is_some()
+                && (view.is_in_use(*id) || journal.created_networks().contains_key(id)))
         });
-        for id in published.into_iter().filter(|id| !here.limit.allows(**id)) {
-            removed.insert(*id);
-            announced.insert(*id);
+        if here.limit.is_set() {
+            for (id, _) in state.networks.subnets().filter(|(id, _)| !here.limit.allows(*id)) {
+                removed.insert(id);
+                announced.insert(id);
+            }
         }
 
         let mut named = BTreeMap::new();
         let mut with_setting = BTreeSet::new();
-        for (id, record) in hosts().flat_map(|of| &of.networks).filter(|(id, _)| !removed.contains(id)) {
+        let with_name = hosts().flat_map(|of| &of.networks).filter(|(_, record)| record.name.is_some());
+        for (id, record) in with_name.filter(|(id, _)| !removed.contains(id)) {
             let Some(name) = record.name.clone().filter(|name| check_network_name(name.as_str()).is_ok())
             else {
                 continue;
@@ -159,7 +160,7 @@ impl WantedNetworks {
 
         let mut internal = BTreeMap::new();
         for id in with_setting {
-            if let Some(setting) = Networks::settings(view, id).and_then(|record| record.internal) {
+            if let Some(setting) = state.networks.get(id).and_then(|record| record.internal) {
                 internal.insert(id, !setting.disabled);
             }
         }

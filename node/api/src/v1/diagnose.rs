@@ -272,7 +272,7 @@ pub(crate) async fn doctor(State(api): State<ApiState>) -> Json<HostDiagnosis> {
     let hosts = others
         .iter()
         .map(|host| remote_host(&api, host, probes.remove(host), probed.contains(host).then_some(&turns)));
-    let hidden = hidden_routes(&state.ledger().networks, &state.host.routes);
+    let hidden = hidden_routes(&state.networks, &state.host.routes);
     let underlay =
         hidden.into_iter().chain(other_vxlan_port(&state)).map(|finding| finding.message).collect();
     Json(HostDiagnosis { drift, underlay, hosts: futures::future::join_all(hosts).await })

@@ -171,7 +171,7 @@ pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(Pat
     let (detail, hint) = if same {
         (format!("{from} and {to} are the same container"), "name two different containers".to_owned())
     } else {
-        let network = |end: &PathEnd| state.ledger().networks.written(end.network).to_string();
+        let network = |end: &PathEnd| state.networks.written(end.network).to_string();
         let networks = |ends: &[PathEnd]| ends.first().map(network).unwrap_or_default();
         let detail = format!("{from} is in {}, {to} in {}", networks(&froms), networks(&tos));
         (detail, "containers reach each other only within a network: attach both to the same one".to_owned())
@@ -188,7 +188,7 @@ fn check_resolves(
     let discovery = |end: &PathEnd| record(&state.view, end).map(|record| &record.discovery);
     let (Some(own), Some(other)) = (discovery(from), discovery(to)) else { return Ok(()) };
     let dotted = other.dotted_names.iter().find(|dotted| dotted.as_str().eq_ignore_ascii_case(name));
-    let networks = state.ledger().networks;
+    let networks = &state.networks;
     // Docker resolves such a name on the container's own host.
     if let Some(name) =
         dotted.filter(|name| from.host != to.host && !networks.publishes_name(to.network, name))

@@ -30,7 +30,7 @@ pub(crate) async fn add(
     // A network has one id for its forwards, whether it is given by name or by id.
     if forward.network.name().is_none() {
         forward.network =
-            api.agent.handle.snapshot().ledger().networks.written(forward.network.id(&api.config.region));
+            api.agent.handle.snapshot().networks.written(forward.network.id(&api.config.region));
     }
 
     // The task goes on if the caller leaves.

@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::NoContent;
 use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
-use gossip::record::MemberState;
-use gossip::view::Host;
+use gossip::record::{MemberState, NetworkRecord};
 use ipnet::Ipv6Net;
+use node_agent::AgentState;
 use node_features::networks::NetworkChange;
 use node_features::networks::records::remove_if_unused;
 use node_state::error::Error;
@@ -181,36 +181,44 @@ pub(crate) struct NetworkPath {
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<NetworkRow>> {
-    Json(rows(&api))
+    let state = api.state.borrow().clone();
+    let mut members = BTreeMap::<NetworkId, MemberCounts>::new();
+    for (id, host) in &state.view.hosts {
+        for ((network, _), record) in &host.records.members {
+            if record.state != MemberState::Released {
+                *members.entry(*network).or_default().entry(id.clone()).or_default() += 1;
+            }
+        }
+    }
+
+    let mut rows = Vec::new();
+    for (network, record) in state.networks.iter() {
+        rows.push(row(&state, network, &record, &members.remove(&network).unwrap_or_default()));
+    }
+    Json(rows)
 }
 
-fn rows(api: &ApiState) -> Vec<NetworkRow> {
-    let state = api.state.borrow().clone();
-    let ledger = state.ledger();
-    let rows = ledger.networks.iter().map(|(network, record)| {
-        let members = |host: &Host| {
-            let members = host.records.members.iter();
-            members.filter(|((of, _), m)| *of == network && m.state != MemberState::Released).count()
-        };
-        NetworkRow {
-            network,
-            name: record.name.clone(),
-            vni: record.vni,
-            subnet: record.subnet.to_string(),
-            members: state.view.hosts.values().map(members).sum(),
-            local_members: state.view.hosts.get(&api.config.host).map_or(0, members),
-            hosts: state.view.hosts.values().filter(|host| members(host) > 0).count(),
-            forward: record.forwards(),
-            requests: record.observes_requests(),
-            balance: record.balances(),
-            internal: record.is_internal(),
-            rules: state.journal.host.rules.mode(network),
-            ipv6: record.ipv6,
-            domains: record.domains().map(ToString::to_string).collect(),
-            ifname_prefix: record.ifname_prefix().to_owned(),
-        }
-    });
-    rows.collect()
+/// The number of a network's live members on each host that has any.
+type MemberCounts = BTreeMap<HostId, usize>;
+
+fn row(state: &AgentState, network: NetworkId, record: &NetworkRecord, members: &MemberCounts) -> NetworkRow {
+    NetworkRow {
+        network,
+        name: record.name.clone(),
+        vni: record.vni,
+        subnet: record.subnet.to_string(),
+        members: members.values().sum(),
+        local_members: members.get(&state.here.host).copied().unwrap_or(0),
+        hosts: members.len(),
+        forward: record.forwards(),
+        requests: record.observes_requests(),
+        balance: record.balances(),
+        internal: record.is_internal(),
+        rules: state.journal.host.rules.mode(network),
+        ipv6: record.ipv6,
+        domains: record.domains().map(ToString::to_string).collect(),
+        ifname_prefix: record.ifname_prefix().to_owned(),
+    }
 }
 
 pub(crate) async fn inspect(
@@ -313,19 +321,21 @@ pub(crate) async fn remove(
 
 fn detail(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<NetworkDetail, Error> {
     let network = written.id(&api.config.region);
-    let row = rows(api).into_iter().find(|row| row.network == network);
     let state = api.state.borrow().clone();
-    let ledger = state.ledger();
-    let (Some(row), Some(record)) = (row, ledger.networks.get(network)) else {
+    let Some(record) = state.networks.get(network) else {
         return Err(Error::not_found(format!("network {written} not found"))
             .hint(format!("create it with `warren network create {written}`, or attach a container to it")));
     };
-    let mut members_by_host = BTreeMap::new();
-    for (host, _, of, _, member) in state.view.members() {
-        if *of == network && member.state != MemberState::Released {
-            *members_by_host.entry(host.clone()).or_default() += 1;
+
+    let mut members_by_host = MemberCounts::new();
+    for (id, host) in &state.view.hosts {
+        for _ in host.records.members_in(network).filter(|(_, member)| member.state != MemberState::Released)
+        {
+            *members_by_host.entry(id.clone()).or_default() += 1;
         }
     }
+    let row = row(&state, network, &record, &members_by_host);
+    members_by_host.retain(|id, _| state.view.hosts[id].has_datapath());
 
     let keepers = state.view.remaining_hosts().filter(|(_, host)| host.records.keeps(network));
     let heirs = keepers.filter(|(_, host)| !host.records.has_created(network));
@@ -335,6 +345,6 @@ fn detail(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<NetworkDetail
         ula: projection::ula(network),
         created_here: state.journal.has_created(network),
         members_by_host,
-        claims: NetworkClaims::of(&ledger, network, &record),
+        claims: NetworkClaims::of(&state.ledger_of(network), network, &record),
     })
 }

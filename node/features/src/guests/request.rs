@@ -104,7 +104,7 @@ impl GuestRequest {
             .hint("name each with --network, and add a second guest for the others"));
         }
 
-        let known = state.ledger().networks;
+        let known = &state.networks;
         let mut networks: Vec<GuestNetwork> = Vec::new();
         for written in &self.networks {
             let id = written.id(&state.here.region);

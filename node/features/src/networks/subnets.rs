@@ -46,9 +46,9 @@ pub fn is_assigned_from(range: Ipv4Net) -> bool {
 
 /// Describes the networks whose subnets hide one of this host's routes from their containers.
 pub fn hidden_routes(networks: &Networks, routes: &[Ipv4Net]) -> Vec<Finding> {
-    let hidden = networks.iter().filter_map(|(id, record)| {
-        let route = routes.iter().find(|route| overlap(&IpNet::V4(**route), &record.subnet.into()))?;
-        let (network, subnet) = (networks.written(id), record.subnet);
+    let hidden = networks.subnets().filter_map(|(id, subnet)| {
+        let route = routes.iter().find(|route| overlap(&IpNet::V4(**route), &subnet.into()))?;
+        let network = networks.written(id);
         let what = format!(
             "the subnet {subnet} of network {network} overlaps this host's route to {route}, so the network's \
              containers cannot reach those addresses"
@@ -79,15 +79,21 @@ pub fn new_subnet(
 /// A subnet of the default size that overlaps nothing in `occupied` and no network of the region. The search begins at
 /// candidate number `start` and wraps around.
 fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start: usize) -> Option<Ipv4Net> {
-    let taken: Vec<IpNet> = occupied
-        .chain([POD_RANGE.into()])
-        .chain(networks.iter().map(|(_, record)| record.subnet.into()))
-        .collect();
+    let of_networks = networks.subnets().map(|(_, subnet)| subnet.into());
+    let nets = occupied.chain([POD_RANGE.into()]).chain(of_networks);
+    // Sorted and disjoint, so that thousands of networks need no pairwise comparison.
+    let taken = IpNet::aggregate(&nets.collect());
+
     RANGES.iter().find_map(|range| {
         let candidates: Vec<Ipv4Net> = range.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();
         let in_order = candidates.iter().cycle().skip(start % candidates.len()).take(candidates.len());
-        in_order.copied().find(|candidate| !taken.iter().any(|net| overlap(net, &IpNet::V4(*candidate))))
+        in_order.copied().find(|candidate| !is_taken(&taken, IpNet::V4(*candidate)))
     })
+}
+
+fn is_taken(sorted: &[IpNet], candidate: IpNet) -> bool {
+    let next = sorted.partition_point(|net| net.broadcast() < candidate.network());
+    sorted.get(next).is_some_and(|net| overlap(net, &candidate))
 }
 
 /// Checks a network's subnet for overlaps with a container's addresses, routes and other networks.

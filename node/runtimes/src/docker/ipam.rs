@@ -63,7 +63,7 @@ impl Driver {
         }
         let id = network.id(&self.api.config.region);
         let state = self.api.state.borrow().clone();
-        let networks = state.ledger().networks;
+        let networks = &state.networks;
         let known = networks.get(id).map(|record| record.subnet);
         let wanted = match asked.pool.as_str() {
             "" => None,

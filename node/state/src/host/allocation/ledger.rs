@@ -89,6 +89,30 @@ impl Ledger {
         ledger
     }
 
+    /// A ledger for reading, with the claims of one network. `networks` are those of the view.
+    pub fn of_network(view: &View, networks: Networks, network: NetworkId) -> Ledger {
+        let mut ledger = Ledger { networks, ..Ledger::default() };
+        ledger.track(network, view);
+        ledger
+    }
+
+    /// The same with the claims of all networks.
+    pub fn of_region(view: &View, networks: Networks) -> Ledger {
+        let mut claims = BTreeMap::<NetworkId, Claims>::new();
+        for (id, host) in &view.hosts {
+            for ((network, member), record) in &host.records.members {
+                claims.entry(*network).or_default().add(record, claim(id, host, member, record));
+            }
+        }
+        for ((host, network, member), vanished) in &view.vanished_members {
+            claims
+                .entry(*network)
+                .or_default()
+                .add(&vanished.record, Some(retained_claim(host, member, vanished)));
+        }
+        Ledger { tracked: Tracked::All, claims, networks, ..Ledger::default() }
+    }
+
     /// Applies the changes from the last view to the next one.
     pub fn apply(&mut self, changes: &ViewChanges) -> LedgerChanges {
         let (mut applied, mut rivals) = (LedgerChanges::default(), BTreeSet::new());

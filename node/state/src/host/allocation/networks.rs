@@ -2,17 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use gossip::View;
 use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, Setting, Toggle};
 use gossip::view::Host;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use ipnet::Ipv4Net;
 
 use super::resource::vni_candidate;
 use super::view_changes::each_change;
 
-/// The networks of the region.
+/// The networks of the region. Copies are cheap.
 ///
 /// Several hosts publish a record of the same network. The record with the lowest (counter, host) wins. It is merged
 /// with the latest settings from all hosts, and gets a name and IPv6 if any host's record has them. If two networks
@@ -20,9 +24,9 @@ use super::view_changes::each_change;
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Networks {
     /// The winning record of each network.
-    winners: BTreeMap<NetworkId, Winner>,
+    winners: OrdMap<NetworkId, Arc<Winner>>,
     /// For each VNI, the networks whose winning record claims it. The first network in the set keeps the VNI.
-    vnis: BTreeMap<u32, BTreeSet<(u64, NetworkId)>>,
+    vnis: OrdMap<u32, BTreeSet<(u64, NetworkId)>>,
     /// The networks that lost their VNI, with the VNI that they take instead.
     replaced_vnis: BTreeMap<NetworkId, u32>,
     /// New winners that [`settle`](Self::settle) applies. None means that the winner must be recomputed from the
@@ -239,6 +243,24 @@ impl Networks {
         self.winners.keys().filter_map(|network| Some((*network, self.get(*network)?)))
     }
 
+    /// The networks that have a name.
+    pub fn names(&self) -> impl Iterator<Item = (NetworkId, &Name)> {
+        self.winners.iter().filter_map(|(network, winner)| Some((*network, winner.record.name.as_ref()?)))
+    }
+
+    /// Every network with its subnet.
+    pub fn subnets(&self) -> impl Iterator<Item = (NetworkId, Ipv4Net)> {
+        self.winners.iter().map(|(network, winner)| (*network, winner.record.subnet))
+    }
+
+    /// The networks that were added or removed since an earlier copy, or whose winning record has changed.
+    pub fn changed_since(&self, earlier: &Networks) -> impl Iterator<Item = NetworkId> {
+        earlier.winners.diff(&self.winners).map(|change| match change {
+            DiffItem::Add(network, _) | DiffItem::Remove(network, _) => *network,
+            DiffItem::Update { new: (network, _), .. } => *network,
+        })
+    }
+
     /// The number of networks.
     pub fn len(&self) -> usize {
         self.winners.len()
@@ -280,7 +302,7 @@ impl Networks {
             let current = match self.unsettled.get(network) {
                 Some(None) => return,
                 Some(winner) => winner.as_ref(),
-                None => self.winners.get(network),
+                None => self.winners.get(network).map(Arc::as_ref),
             };
             let winner =
                 Winner::after(current, RecordChange { host, expired, old: old.as_ref(), new: new.as_ref() });
@@ -295,7 +317,7 @@ impl Networks {
         let mut changed = BTreeSet::new();
         for (network, winner) in std::mem::take(&mut self.unsettled) {
             let winner = winner.or_else(|| Winner::of(view, network));
-            if self.winners.get(&network) != winner.as_ref() {
+            if self.winners.get(&network).map(Arc::as_ref) != winner.as_ref() {
                 self.replace(network, winner);
                 changed.insert(network);
             }
@@ -313,17 +335,17 @@ impl Networks {
     }
 
     fn replace(&mut self, network: NetworkId, winner: Option<Winner>) {
-        if let Some(Winner { record, .. }) = self.winners.remove(&network)
+        if let Some(Winner { record, .. }) = self.winners.remove(&network).as_deref()
             && let Some(networks) = self.vnis.get_mut(&record.vni)
         {
-            networks.remove(&vni_claim(network, &record));
+            networks.remove(&vni_claim(network, record));
             if networks.is_empty() {
                 self.vnis.remove(&record.vni);
             }
         }
         if let Some(winner) = winner {
             self.vnis.entry(winner.record.vni).or_default().insert(vni_claim(network, &winner.record));
-            self.winners.insert(network, winner);
+            self.winners.insert(network, Arc::new(winner));
         }
     }
 
