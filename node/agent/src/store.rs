@@ -28,7 +28,7 @@ pub use directory::{
     lock_directory, reached_address, remember_limit, save_displaced_seeds, save_reached_address,
 };
 pub use file::{create_directories, create_directory, gone, if_found, sync_name, write_shared};
-pub use file::{is_disk_full, write_public, write_whole};
+pub use file::{is_disk_full, stream_public, write_public, write_whole};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryStore;
 

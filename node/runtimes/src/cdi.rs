@@ -1,15 +1,16 @@
 //! Writes a CDI file with one device for each private network's id and one for its name. Container engines then call
 //! `warren hook` for containers with such a device (Container Device Interface, `SPEC.md`).
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use gossip::id::{IdOrName, NetworkId};
-use gossip::{Liveness, View};
+use gossip::Limit;
+use gossip::id::{IdOrName, Name, NetworkId};
 use node_agent::AgentState;
 use node_agent::store;
+use node_state::host::allocation::networks::Networks;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -17,9 +18,6 @@ use tokio::sync::watch;
 const KIND: &str = "warren.dev/network";
 /// The shortest time between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A network, and the name of its device.
-type Device = (NetworkId, IdOrName<NetworkId>);
 
 /// The hook that container runtimes call.
 #[derive(Debug, Clone)]
@@ -33,61 +31,79 @@ pub struct Hook {
 /// Updates `file` when networks change, until the agent stops. The file is left in place: if a container starts while
 /// the agent is down, the hook fails with an explanatory error.
 pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentState>) {
-    let mut written = None;
+    let mut spec = CdiSpec { hook, networks: Networks::default(), devices: BTreeMap::new() };
+    let mut is_written = false;
     let mut logged = None;
     while state.changed().await.is_ok() {
-        let networks = {
-            let now = state.borrow_and_update();
-            // Before the join, the view may lack networks that the file lists, so do not rewrite the file yet.
-            (now.generation > 0).then(|| {
-                BTreeSet::from_iter(
-                    networks(&now.view).into_iter().filter(|(id, _)| now.here.limit.allows(*id)),
-                )
-            })
-        };
-        if let Some(networks) = networks
-            && written.as_ref() != Some(&networks)
-        {
-            match write(&file, &hook, &networks) {
-                Ok(()) => (written, logged) = (Some(networks), None),
-                // This error is already logged. The write is retried after the next change.
-                Err(error) if logged == Some(error.kind()) => {}
-                Err(error) => {
-                    tracing::warn!("cannot write the CDI file {}: {error}", file.display());
-                    logged = Some(error.kind());
-                }
+        let now = state.borrow_and_update().clone();
+        // Before the join, the view may lack networks that the file lists, so do not rewrite the file yet.
+        if now.generation > 0 && (spec.update(&now.networks, &now.here.limit) || !is_written) {
+            let error = spec.write(&file).err();
+            is_written = error.is_none();
+
+            // A failed write is retried after the next change.
+            if let Some(error) = error.as_ref().filter(|error| logged != Some(error.kind())) {
+                tracing::warn!("cannot write the CDI file {}: {error}", file.display());
             }
+            logged = error.map(|error| error.kind());
         }
+
+        drop(now);
         tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }
 
-/// The networks of all hosts that have not expired, by id and by name.
-fn networks(view: &View) -> BTreeSet<Device> {
-    let there = view.hosts.values().filter(|host| host.liveness != Liveness::Expired);
-    let records = there.flat_map(|host| &host.records.networks);
-    let devices = records.flat_map(|(id, record)| {
-        let name = record.name.clone().map(IdOrName::Name);
-        [Some((*id, IdOrName::Id(*id))), name.map(|name| (*id, name))]
-    });
-    devices.flatten().collect()
+/// The file's content.
+struct CdiSpec {
+    hook: Hook,
+    /// The networks of the last update.
+    networks: Networks,
+    /// The JSON of each network's devices. Encoding thousands of them takes much longer than writing them.
+    devices: BTreeMap<NetworkId, Box<str>>,
 }
 
-/// Writes the CDI file. Removes it if there are no networks, because a CDI file must list at least one device.
-fn write(file: &Path, hook: &Hook, networks: &BTreeSet<Device>) -> io::Result<()> {
-    if networks.is_empty() {
-        return store::gone(std::fs::remove_file(file));
+impl CdiSpec {
+    /// Returns whether a device has changed.
+    fn update(&mut self, networks: &Networks, limit: &Limit) -> bool {
+        let earlier = std::mem::replace(&mut self.networks, networks.clone());
+
+        let mut has_changed = false;
+        for id in networks.changed_since(&earlier).filter(|id| limit.allows(*id)) {
+            let before = self.devices.remove(&id);
+            if let Some(record) = networks.get(id) {
+                self.add(id, record.name);
+            }
+            has_changed |= before.as_ref() != self.devices.get(&id);
+        }
+        has_changed
     }
-    store::write_public(file, spec(hook, networks).to_string().as_bytes())
+
+    fn add(&mut self, id: NetworkId, name: Option<Name>) {
+        let mut text = device(&self.hook, id, &IdOrName::Id(id)).to_string();
+        if let Some(name) = name {
+            text += &format!(",{}", device(&self.hook, id, &IdOrName::Name(name)));
+        }
+        self.devices.insert(id, text.into());
+    }
+
+    /// Removes the file if there are no networks, because a CDI file must list at least one device.
+    fn write(&self, file: &Path) -> io::Result<()> {
+        if self.devices.is_empty() {
+            return store::gone(std::fs::remove_file(file));
+        }
+
+        store::stream_public(file, |out| {
+            write!(out, r#"{{"cdiVersion":"0.5.0","kind":"{KIND}","devices":"#)?;
+            for (index, devices) in self.devices.values().enumerate() {
+                out.write_all(if index == 0 { b"[" } else { b"," })?;
+                out.write_all(devices.as_bytes())?;
+            }
+            out.write_all(b"]}")
+        })
+    }
 }
 
-/// The file's content. Pure.
-fn spec(hook: &Hook, networks: &BTreeSet<Device>) -> Value {
-    let devices: Vec<Value> = networks.iter().map(|network| device(hook, network)).collect();
-    json!({ "cdiVersion": "0.5.0", "kind": KIND, "devices": devices })
-}
-
-fn device(hook: &Hook, (id, network): &Device) -> Value {
+fn device(hook: &Hook, id: NetworkId, network: &IdOrName<NetworkId>) -> Value {
     let network = network.to_string();
     let call = |name: &str| {
         let args = ["warren", "--socket", &hook.socket.to_string_lossy(), "hook", "--network", &network];
@@ -108,8 +124,16 @@ mod tests {
 
     use super::*;
 
-    fn hook() -> Hook {
-        Hook { warren: "/usr/bin/warren".into(), socket: "/run/warren/warren.sock".into() }
+    fn empty_spec() -> CdiSpec {
+        let hook = Hook { warren: "/usr/bin/warren".into(), socket: "/run/warren/warren.sock".into() };
+        CdiSpec { hook, networks: Networks::default(), devices: BTreeMap::new() }
+    }
+
+    fn content(spec: &CdiSpec) -> Value {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("warren.json");
+        spec.write(&file).unwrap();
+        serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
     }
 
     #[test]
@@ -131,9 +155,14 @@ mod tests {
                 },
             }],
         });
-        assert_eq!(spec(&hook(), &BTreeSet::from([(network, network.into())])), expected);
-        let named = spec(&hook(), &BTreeSet::from([(network, "shop".parse().unwrap())]));
-        let device = &named["devices"][0];
+        let mut spec = empty_spec();
+        spec.add(network, None);
+        assert_eq!(content(&spec), expected);
+
+        spec.add(network, Some("shop".parse().unwrap()));
+        spec.add(NetworkId::from_bytes([0xff; _]), None);
+        let named = content(&spec);
+        let device = &named["devices"][1];
         assert_eq!(
             (&device["name"], &device["containerEdits"]["hooks"][0]["args"][5]),
             (&json!("shop"), &json!("shop"))
@@ -146,11 +175,13 @@ mod tests {
     fn without_networks_there_is_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cdi/warren.json");
-        write(&file, &hook(), &BTreeSet::new()).unwrap();
-        write(&file, &hook(), &BTreeSet::from([(fixtures::pn(), fixtures::pn().into())])).unwrap();
+        empty_spec().write(&file).unwrap();
+        let mut spec = empty_spec();
+        spec.add(fixtures::pn(), None);
+        spec.write(&file).unwrap();
         let names = || std::fs::read_dir(dir.path().join("cdi")).unwrap().count();
         assert_eq!(names(), 1, "the temporary file is removed");
-        write(&file, &hook(), &BTreeSet::new()).unwrap();
+        empty_spec().write(&file).unwrap();
         assert_eq!(names(), 0);
     }
 }

@@ -13,11 +13,21 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 /// # Errors
 /// The file cannot be written.
 pub fn write_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    stream_public(path, |out| out.write_all(bytes))
+}
+
+/// Like [`write_public`], for content that is not in one piece.
+pub fn stream_public(
+    path: &Path,
+    write: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
     }
     let new = path.with_extension("new");
-    fs::write(&new, bytes)?;
+    let mut out = io::BufWriter::with_capacity(64 << 10, fs::File::create(&new)?);
+    write(&mut out)?;
+    out.flush()?;
     fs::rename(&new, path)
 }
 
