@@ -14,6 +14,7 @@ mod openapi;
 mod page;
 mod problem;
 mod public;
+mod readers;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, reason = "only tests use it")]
 pub mod reference;
@@ -127,7 +128,10 @@ impl Api {
             None => bind(&api.config.socket())?,
         };
         let kept = socket.as_fd().try_clone_to_owned()?;
-        let (on_socket, on_tcp) = (private(api.clone()), public(api));
+        let readers = readers::start().context("cannot start a thread for the API")?;
+        let move_reads = middleware::from_fn_with_state(readers, readers::move_reads);
+        let on_socket = private(api.clone()).layer(move_reads.clone());
+        let on_tcp = public(api).layer(move_reads);
         let tasks = vec![
             tokio::spawn(serve(socket, on_socket, Limit::Wait(SOCKET_CONNECTIONS_MAX))),
             tokio::spawn(async { serve(tcp.await, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX)).await }),

@@ -153,7 +153,7 @@ pub(super) async fn page(
     Query(query): Query<PageQuery>,
 ) -> Result<(StatusCode, [(HeaderName, String); 2], Html<String>), Rejection> {
     let _visitor = limits.admit()?;
-    let network = scene::find_network(&api.state.borrow().view, query.network.as_deref());
+    let network = scene::find_network(&api.agent.handle.snapshot().view, query.network.as_deref());
     let status =
         if network.is_none() && query.network.is_some() { StatusCode::NOT_FOUND } else { StatusCode::OK };
     let map = match network {
@@ -219,7 +219,7 @@ pub(super) async fn explain(
     let edge = map.edges.iter().find(is_wanted).ok_or_else(missing)?;
     let (from, to) = edge.from_member.clone().zip(edge.to_member.clone()).ok_or_else(missing)?;
     let [from, to] = [from, to].map(|member| {
-        let ends = find::find(&api.state.borrow(), &api.config.dns.zone, member.as_str());
+        let ends = find::find(&api.agent.handle.snapshot(), &api.config.dns.zone, member.as_str());
         ends.into_iter().find(|end| end.network == query.network && end.member == member)
     });
     let (from, to) = from.zip(to).ok_or_else(missing)?;
