@@ -38,6 +38,7 @@ use self::resolv_conf::ResolvConfs;
 pub use self::resolv_conf::{fallbacks, remove_name_server};
 pub use self::stable::{ReachableNames, StableScope};
 use self::zones::Zones;
+pub use self::zones::build_zone;
 
 /// How long queries wait for the region's records after a start. The persisted view may lack new members, and many
 /// clients do not repeat a query after NXDOMAIN.

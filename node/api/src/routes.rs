@@ -40,7 +40,7 @@ pub(super) fn private() -> ApiRouter<ApiState> {
         .merge(forward_routes())
         .merge(guest_routes())
         .merge(host_routes())
-        .api_route("/metrics", get_with(metrics, metrics_operation))
+        .merge(monitoring_routes())
         .api_route(
             "/v1/openapi.json",
             get_with(description, operation("openapi", "Returns this description of the API.", &[])),
@@ -240,7 +240,7 @@ fn region_routes() -> ApiRouter<ApiState> {
             "/v1/names",
             get_with(
                 names::list,
-                operation("listNames", "Lists the DNS names of networks with members on this host.", &[]),
+                operation("listNames", "Lists the DNS names of an app or a network, or else those of the networks with members on this host.", &[]),
             ),
         )
         .api_route(
@@ -390,8 +390,8 @@ fn host_routes() -> ApiRouter<ApiState> {
         )
 }
 
-/// The read-only routes on TCP.
-pub(super) fn public() -> ApiRouter<ApiState> {
+/// The routes on both listeners.
+fn monitoring_routes() -> ApiRouter<ApiState> {
     ApiRouter::new()
         .api_route("/metrics", get_with(metrics, metrics_operation))
         .api_route(
@@ -418,6 +418,11 @@ pub(super) fn public() -> ApiRouter<ApiState> {
                 )
             }),
         )
+}
+
+/// The read-only routes on TCP.
+pub(super) fn public() -> ApiRouter<ApiState> {
+    monitoring_routes()
         .api_route(
             "/",
             get_with(page::page, |documented| {

@@ -33,6 +33,9 @@ pub struct DnsLsArgs {
     /// Show only names of this app
     #[arg(long)]
     app: Option<IdOrName<AppId>>,
+    /// Show only names in this network, even if it has no member on this host
+    #[arg(long)]
+    network: Option<IdOrName<NetworkId>>,
 }
 
 #[derive(Debug, Args)]
@@ -150,8 +153,11 @@ fn state_word(member: &MemberRow) -> String {
 }
 
 pub fn dns_ls(client: &Client, args: &DnsLsArgs, out: &Output) -> Result<ExitCode, Error> {
-    let query = args.app.as_ref().map(|app| format!("?app={app}")).unwrap_or_default();
-    let names: Vec<NameRow> = client.get(&format!("/v1/names{query}"))?;
+    let mut query = Vec::new();
+    query.extend(args.app.as_ref().map(|app| format!("app={app}")));
+    query.extend(args.network.as_ref().map(|network| format!("network={network}")));
+
+    let names: Vec<NameRow> = client.get(&format!("/v1/names?{}", query.join("&")))?;
     out.wide_rows(&names, &["NAME", "ADDRESSES"], &["NAME WITH IDS"], |n| {
         let addresses: Vec<String> = n.addresses.iter().map(ToString::to_string).collect();
         vec![n.short_name.as_ref().unwrap_or(&n.name).clone(), addresses.join(" "), n.name.clone()]

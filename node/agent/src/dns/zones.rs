@@ -122,6 +122,11 @@ impl Zones {
     }
 }
 
+/// The zone that a network would have if it had members on this host. The ledger has to track the network.
+pub fn build_zone(dns: &Dns, view: &View, ledger: &Ledger, network: NetworkId) -> Option<Zone> {
+    Zones::new(dns).update_zone(network, view, ledger, &Journal::default(), None)
+}
+
 fn lists_own_name(network: &NetworkRecord) -> bool {
     network.name.as_ref().is_some_and(|name| network.domains().any(|domain| domain.as_str() == name.as_str()))
 }

@@ -126,6 +126,9 @@ impl MemberRow {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct ListQuery {
+    /// Return only members of this network.
+    #[schemars(with = "Option<schema::Network>")]
+    network: Option<IdOrName<NetworkId>>,
     /// Also read the ports on which the containers of this host or of the whole region listen.
     listens: Option<ListensOf>,
 }
@@ -143,15 +146,22 @@ pub(crate) async fn list(
     Query(query): Query<ListQuery>,
 ) -> Json<Vec<MemberRow>> {
     let state = api.state.borrow().clone();
-    let asked = state.view.members().filter(|(host, liveness, .., record)| {
+    let only = query.network.map(|network| network.id(&api.config.region));
+    let members =
+        Vec::from_iter(state.view.members().filter(|(_, _, of, ..)| only.is_none_or(|only| only == **of)));
+
+    let mut asked = Vec::new();
+    for (host, liveness, _, member, record) in members.iter().copied() {
         let is_asked =
-            query.listens.as_ref().is_some_and(|of| *of == ListensOf::Region || **host == state.here.host);
-        is_asked && liveness.is_up() && record.state != MemberState::Released
-    });
-    let asked = asked.map(|(host, _, _, member, _)| (host.clone(), member.clone())).collect();
+            query.listens.as_ref().is_some_and(|of| *of == ListensOf::Region || *host == state.here.host);
+        if is_asked && liveness.is_up() && record.state != MemberState::Released {
+            asked.push((host.clone(), member.clone()));
+        }
+    }
     let listening = listeners::ask(&api.agent.handle, asked).await;
-    let ledger = state.ledger();
-    let rows = state.view.members().map(|(host, standing, network, member, record)| {
+
+    let ledger = only.map_or_else(|| state.ledger(), |network| state.ledger_of(network));
+    let rows = members.into_iter().map(|(host, standing, network, member, record)| {
         let key = MemberKey::new(host, *network, member);
         let own = state.journal.get(member);
         let flags = ListedFlags::of(&record.discovery);
