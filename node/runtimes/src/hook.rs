@@ -118,6 +118,7 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         app: Some(own.app(name.as_deref())?),
         process: own.get("type")?.unwrap_or_else(node_features::members::attach::web),
         ordinal: own.get("ordinal")?,
+        takeover: own.is_on("takeover")?,
         balance: own.get("balance")?,
         resolv_conf: state.resolv_conf(),
         container_id: Some(state.id.clone()),
@@ -159,13 +160,26 @@ impl OwnAnnotations<'_> {
         read.transpose().map_err(|e| Error::invalid(format!("annotation {key} of the container: {e}")))
     }
 
+    fn is_on(&self, key: &str) -> Result<bool, Error> {
+        let Some(value) = self.get::<String>(key)? else { return Ok(false) };
+        crate::docker::labels::parse_switch(&value)
+            .map_err(|error| Error::invalid(format!("annotation warren.{key} of the container: {error}")))
+    }
+
     /// Warnings about annotations of warren that the hook does not read.
     fn ignored(&self, container: &str) -> Vec<String> {
         let own = self
             .annotations
             .iter()
             .filter(|(key, value)| !self.image.contains(&((*key).clone(), (*value).clone())));
-        let known = ["warren.network", "warren.app", "warren.type", "warren.ordinal", "warren.balance"];
+        let known = [
+            "warren.network",
+            "warren.app",
+            "warren.type",
+            "warren.ordinal",
+            "warren.takeover",
+            "warren.balance",
+        ];
         let unknown = spelling::unknown("annotation", own.map(|(key, _)| key), "warren.", &known);
         unknown.into_iter().map(|text| format!("container {container}: {text}")).collect()
     }

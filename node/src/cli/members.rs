@@ -43,6 +43,9 @@ pub struct What {
     /// The ordinal within app and type [default: the lowest free one]
     #[arg(long)]
     pub ordinal: Option<u32>,
+    /// Accept an ordinal that another container holds, and take it over when that one is drained or gone
+    #[arg(long, requires = "ordinal")]
+    pub takeover: bool,
     /// Name of the interface in the container [default: the first free wgN, unless the network has another prefix]
     #[arg(long)]
     pub ifname: Option<String>,
@@ -141,6 +144,7 @@ pub fn call(
         app: what.app,
         process: what.process,
         ordinal: what.ordinal,
+        takeover: what.takeover,
         ifname: what.ifname,
         address: what.address,
         ports: what.ports,

@@ -52,6 +52,9 @@ pub struct Discovery {
     /// Whether it stands for a laptop or a phone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub guest: bool,
+    /// Whether it takes its ordinal over from the member that holds it, when that one is drained or gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takeover: bool,
 }
 
 impl Discovery {
@@ -59,7 +62,15 @@ impl Discovery {
     #[must_use]
     pub fn keeping(self, former: &Discovery) -> Discovery {
         let (plain, stable) = (self.plain || former.plain, self.stable || former.stable);
-        Discovery { drained: former.drained, reads_catalog: former.reads_catalog, plain, stable, ..self }
+        let takeover = self.takeover || former.takeover;
+        Discovery {
+            drained: former.drained,
+            reads_catalog: former.reads_catalog,
+            plain,
+            stable,
+            takeover,
+            ..self
+        }
     }
 
     /// Leaves out the names that do not fit into a record with these ports.

@@ -176,6 +176,7 @@ fn the_longest_member_fits() {
         reads_catalog: true,
         exposed: true,
         guest: true,
+        takeover: true,
     };
     for ports in (0..=record.ports.len()).rev() {
         record.ports.truncate(ports);

@@ -10,6 +10,7 @@ use node_agent::AgentState;
 use node_features::diagnosis::explain::PathEnd;
 use node_features::members::has_stable_address;
 use node_state::error::Error;
+use node_state::host::allocation::MemberKey;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::projection::Readiness;
 use node_state::host::projection::{self, StableName};
@@ -51,8 +52,20 @@ pub fn find(state: &AgentState, zone: &str, text: &str) -> Vec<PathEnd> {
             ends.push(end(state, zone, (host, *network, member, record), asked));
         }
     }
-    ends.sort_by_key(|end| end.readiness.map(preference));
+    ends.sort_by_cached_key(|end| {
+        (
+            awaits_ordinal(state, &MemberKey::new(&end.host, end.network, &end.member)),
+            end.readiness.map(preference),
+        )
+    });
     ends
+}
+
+/// Whether a member's numbered name still leads to the member that it replaces.
+fn awaits_ordinal(state: &AgentState, key: &MemberKey) -> bool {
+    let record = &state.view.hosts[&key.host].records.members[&(key.network, key.member.clone())];
+    record.discovery.takeover
+        && !projection::has_numbered_name(&state.view, &state.ledger_of(key.network), key, record)
 }
 
 /// Of several members with one name, a command takes the one with the lowest number.
@@ -261,8 +274,9 @@ fn end(
         Some(network) => format!("{}.{network}.internal", IdOrName::new(record.app, record.app_name.clone())),
         None => format!("{}.{network}.{zone}", record.app),
     };
-    let longest =
-        || projection::dns_names(&domain, record.process_type.as_str(), record.ordinal).into_iter().next();
+    let key = MemberKey::new(host, network, member);
+    let ordinal = record.ordinal.filter(|_| !awaits_ordinal(state, &key));
+    let longest = || projection::dns_names(&domain, record.process_type.as_str(), ordinal).into_iter().next();
     PathEnd {
         member: member.clone(),
         host: host.clone(),

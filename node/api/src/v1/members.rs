@@ -72,6 +72,9 @@ pub struct MemberRow {
     pub state: MemberState,
     /// Whether its address or ordinal belongs to another member.
     pub conflict: bool,
+    /// Whether it was attached with `takeover`, and its numbered name leads to another member. That is no conflict.
+    #[serde(default)]
+    pub awaits_ordinal: bool,
     /// Whether it should get connections. This sums up `state`, `draining`, the next three fields, and whether
     /// `reach` is `down`.
     #[serde(default)]
@@ -182,7 +185,12 @@ pub(crate) async fn list(
             ports: record.ports.clone(),
             state: record.state,
             conflict: record.state != MemberState::Released
-                && (ledger.has_lost_address(&key, record) || ledger.has_lost_ordinal(&key, record)),
+                && (ledger.has_lost_address(&key, record)
+                    || (!record.discovery.takeover && ledger.has_lost_ordinal(&key, record))),
+            awaits_ordinal: record.discovery.takeover
+                && record.state != MemberState::Released
+                && !flags.leaving
+                && !projection::has_numbered_name(&state.view, &ledger, &key, record),
             readiness: state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record)),
             unhealthy: flags.unhealthy,
             leaving: flags.leaving,

@@ -16,7 +16,7 @@ use node_state::host::model::Entry;
 use node_state::host::policy::{RULES_WAIT, RuleMode, RuleStanding};
 use node_state::host::{HostState, Standing};
 
-use super::attach::{AttachOptions, AttachRequest, Balance, PODMAN_RESOLV_CONF, interface};
+use super::attach::{AttachOptions, AttachRequest, Balance, OrdinalRequest, PODMAN_RESOLV_CONF, interface};
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_forwarding, with_name};
 use crate::networks::subnets::{SubnetCheck, nets};
@@ -69,16 +69,21 @@ pub(super) fn add_member(
     let app_id = app.id(network);
     let stable_name = options.stable_name.as_deref().unwrap_or(&name);
     let address = address_requirement(local, network, options.address, Some(stable_name));
-    let (process, chosen) = (options.process.clone(), options.ordinal);
-    let ordinal = Some(OrdinalRequirement { app: app_id, process, chosen });
-    let allocation = allocate(local, &Requirements { network, subnet, address, ordinal }, attempt)?;
+    let wanted =
+        OrdinalRequirement { app: app_id, process: options.process.clone(), chosen: options.ordinal };
+    let numbering = OrdinalRequest { network, wanted, is_takeover: options.takeover };
+    let allocation = allocate(
+        local,
+        &Requirements { network, subnet, address, ordinal: numbering.requirement() },
+        attempt,
+    )?;
     let address = allocation.address.ok_or_else(|| Error::failed("no address was allocated"))?;
     subnet_check(local, &container).check(&written, network, allocation.network.subnet)?;
     let (private_key, discovery, resolv_conf) =
         (PrivateKey::generate(), discovery(&options), resolv_conf(&options));
-    let ordinal = allocation.ordinal.map(|ordinal| (app_id, &options.process, ordinal));
+    let ordinal = numbering.ordinal(&allocation);
     let entry = Entry {
-        counter: local.resources.claim_counter(&local.view, network, Some(address), ordinal),
+        counter: numbering.counter(local, Some(address), ordinal),
         member: MemberId::random(),
         container: name,
         container_id: options.container_id,
@@ -89,7 +94,7 @@ pub(super) fn add_member(
         app: app_id,
         app_name: app.name().cloned(),
         process: options.process,
-        ordinal: allocation.ordinal,
+        ordinal,
         ordinal_chosen: options.ordinal.is_some(),
         netns: container.netns,
         inode: container.inode,
@@ -123,6 +128,7 @@ fn discovery(options: &AttachOptions) -> Discovery {
         dotted_names: options.dotted_names.clone(),
         exposed: options.exposed,
         guest: options.is_guest,
+        takeover: options.takeover,
         plain,
         stable,
         starting,

@@ -2,6 +2,7 @@
 
 mod balance;
 mod endpoint;
+mod ordinal;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use balance::Balance;
 pub use endpoint::{EndpointBinding, MemberSpec, Reservation};
+pub(super) use ordinal::OrdinalRequest;
 
 /// How a warning about published ports ends. The agent lists such a warning only while the container has no default
 /// route, because Podman does not tell a plugin about the container's other networks.
@@ -61,6 +63,9 @@ pub struct AttachOptions {
     /// The ordinal within app and process type. Default: the lowest free one.
     #[serde(default)]
     pub ordinal: Option<u32>,
+    /// Accept an `ordinal` that another member holds. Its numbered name moves here when that member is drained or gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takeover: bool,
     /// Name of the interface in the container. Default: the first free `wgN`, or the network's prefix and a number.
     #[serde(default)]
     pub ifname: Option<String>,
@@ -126,6 +131,7 @@ impl AttachOptions {
             app: None,
             process: web(),
             ordinal: None,
+            takeover: false,
             ifname: None,
             address: None,
             ports: Vec::new(),

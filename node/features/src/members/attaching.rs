@@ -77,6 +77,11 @@ impl<K: Kernel> Members<K> {
         check_naming(&request.container, options.ordinal, &options.ports)?;
         options.container_id.as_deref().map_or(Ok(()), |id| check_naming(id, None, &[]))?;
         options.ifname.as_deref().map_or(Ok(()), check_ifname)?;
+        if options.takeover && options.ordinal.is_none() {
+            return Err(Error::invalid("a takeover needs an ordinal")
+                .hint("set --ordinal to that of the container to replace"));
+        }
+
         let mut delay = AllocationDelay::default();
         let entry = match self.add_member(&request, deadline, &pending, &mut delay).await? {
             (entry, true) => entry,

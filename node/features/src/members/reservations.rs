@@ -13,7 +13,7 @@ use node_state::host::allocation::{Attempt, Requirements};
 use node_state::host::model::{Entry, RuntimeEndpoint};
 
 use super::add::{address_requirement, check_accepts_members};
-use super::attach::{EndpointBinding, MemberSpec, Reservation, web};
+use super::attach::{EndpointBinding, MemberSpec, OrdinalRequest, Reservation, web};
 use super::listeners::reports_start_and_stop;
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_name};
@@ -142,15 +142,16 @@ fn identified(local: &mut HostState, entry: &Entry, spec: MemberSpec, attempt: &
         claims.iter().any(|c| c.is_dead && c.state != ClaimState::Released)
     };
     let chosen = spec.ordinal.filter(|ordinal| spec.ordinal_required || !is_on_dead_host(ordinal));
+    let wanted = OrdinalRequirement { app, process: spec.process.clone(), chosen };
+    let numbering = OrdinalRequest { network: entry.network, wanted, is_takeover: spec.discovery.takeover };
     let requirements = Requirements {
         network: entry.network,
         subnet: entry.claim.subnet,
         address: AddressRequirement::None,
-        ordinal: Some(OrdinalRequirement { app, process: spec.process.clone(), chosen }),
+        ordinal: numbering.requirement(),
     };
-    let allocation = allocate(local, &requirements, attempt)?;
-    let ordinal = allocation.ordinal.map(|ordinal| (app, &spec.process, ordinal));
-    let counter = local.resources.claim_counter(&local.view, entry.network, None, ordinal).min(entry.counter);
+    let ordinal = numbering.ordinal(&allocate(local, &requirements, attempt)?);
+    let counter = numbering.counter(local, None, ordinal).min(entry.counter);
     Ok(Entry {
         counter,
         container: spec.container,
@@ -158,7 +159,7 @@ fn identified(local: &mut HostState, entry: &Entry, spec: MemberSpec, attempt: &
         app,
         app_name: spec.app.name().cloned(),
         process: spec.process,
-        ordinal: allocation.ordinal,
+        ordinal,
         ordinal_chosen: spec.ordinal_required && spec.ordinal.is_some(),
         ports: spec.ports,
         discovery: spec.discovery,

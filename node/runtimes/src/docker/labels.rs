@@ -36,6 +36,7 @@ pub(crate) fn unknown(container: &str, labels: &RuntimeLabels) -> Vec<String> {
         "warren.app",
         "warren.type",
         "warren.ordinal",
+        "warren.takeover",
         "warren.publish",
         "warren.balance",
         VOLUMES,
@@ -72,6 +73,15 @@ pub(crate) fn expects_single_volume(labels: &RuntimeLabels) -> bool {
 /// The label `warren.balance`, if it is valid.
 pub(crate) fn balance(labels: &RuntimeLabels) -> Option<Balance> {
     labels.get("warren.balance")?.parse().ok()
+}
+
+/// Reads a label that is on or off. Without a value, it is on.
+pub(crate) fn parse_switch(value: &str) -> Result<bool, String> {
+    match value.trim().to_ascii_lowercase().as_str() {
+        "" | "on" | "true" | "yes" | "1" => Ok(true),
+        "off" | "false" | "no" | "0" => Ok(false),
+        _ => Err(format!("{value:?} is not true or false")),
+    }
 }
 
 /// A container's aliases and Compose project, without names that are invalid in DNS. The result is marked healthy.
@@ -142,10 +152,18 @@ pub(crate) fn naming(name: &str, labels: &BTreeMap<String, String>) -> Result<Me
     let of_compose = || labels.get(COMPOSE_NUMBER).and_then(|n| n.parse().ok()).filter(|n| *n > 0);
     let ports = label("publish").unwrap_or_default().split(',').map(str::trim).filter(|p| !p.is_empty());
     label("balance").map(str::parse::<Balance>).transpose().map_err(|e| unread("balance", &e))?;
+    let takeover = label("takeover").map(parse_switch).transpose().map_err(|e| unread("takeover", &e))?;
+    if takeover == Some(true) && label("ordinal").is_none() {
+        return Err(unread("takeover", &"it needs the label warren.ordinal too"));
+    }
+
     Ok(MemberSpec {
         container: name.to_owned(),
         app,
-        discovery: discovery(name, &[], labels),
+        discovery: Discovery {
+            takeover: takeover == Some(true) && !is_one_off,
+            ..discovery(name, &[], labels)
+        },
         process: process.parse().map_err(|e| unread("type", &e))?,
         ordinal: ordinal.or_else(of_compose),
         ordinal_required: ordinal.is_some(),
@@ -226,6 +244,8 @@ mod tests {
             (vec![app, ("warren.type", "Web!")], "warren.type"),
             (vec![app, ("warren.balance", "maybe")], "warren.balance"),
             (vec![app, ("warren.ordinal", "first")], "warren.ordinal"),
+            (vec![app, ("warren.takeover", "true")], "needs the label warren.ordinal"),
+            (vec![app, ("warren.ordinal", "1"), ("warren.takeover", "later")], "not true or false"),
             (vec![app, ("warren.publish", "8080:80")], "warren.publish"),
         ] {
             let error = of(&labels).unwrap_err();

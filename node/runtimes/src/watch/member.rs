@@ -34,7 +34,9 @@ pub(super) fn current_spec(
     discovery.has_volume = container.writes_named_volume() && labels::expects_single_volume(labels);
     let has_label = labels.get(NETWORK).is_some_and(|of| *of == network || *of == entry.network.to_string());
     if entry.container != name && (entry.endpoint.is_some() || has_label) {
-        return Ok(MemberSpec { discovery, ..labels::naming(name, labels)? });
+        let spec = labels::naming(name, labels)?;
+        discovery.takeover |= spec.discovery.takeover;
+        return Ok(MemberSpec { discovery, ..spec });
     }
     let mut spec = MemberSpec { discovery, ..MemberSpec::of(entry) };
     // Only a member of a Podman network follows a rename. Other callers detach the member by its original name.
@@ -82,6 +84,7 @@ pub(super) fn request(
         app: Some(spec.app),
         process: spec.process,
         ordinal: spec.ordinal.filter(|_| spec.ordinal_required),
+        takeover: spec.discovery.takeover,
         ports: spec.ports,
         balance: labels::balance(labels),
         is_starting: container.is_starting(),

@@ -147,7 +147,8 @@ impl HostState {
 
     /// Reports members that have lost or regained an explicitly chosen ordinal.
     fn report_lost_ordinals(&mut self) {
-        let has_chosen = |e: &&Entry| e.ordinal_chosen && e.state == MemberState::Ready;
+        let has_chosen =
+            |e: &&Entry| e.ordinal_chosen && !e.discovery.takeover && e.state == MemberState::Ready;
         let (lost, held): (Vec<&Entry>, Vec<&Entry>) =
             self.journal.live().filter(has_chosen).partition(|e| self.ordinal_winner(e).is_some());
         let was_lost = |e: &&&Entry| self.conflicts.without_ordinal.contains(&e.member);

@@ -318,13 +318,20 @@ fn claim(id: &HostId, host: &Host, member: &MemberId, record: &MemberRecord) -> 
         (_, None) => ClaimState::Live,
     };
     let is_dead = matches!(host.liveness, Liveness::Dead | Liveness::Expired);
-    Some(Claim { state, counter: record.counter, host: id.clone(), member: member.clone(), is_dead })
+    Some(Claim {
+        state,
+        counter: record.counter,
+        host: id.clone(),
+        member: member.clone(),
+        is_dead,
+        is_takeover: record.discovery.takeover,
+    })
 }
 
 /// The claim of a vanished member. Its host may be live, and its container may still run.
 fn retained_claim(host: &HostId, member: &MemberId, vanished: &VanishedMember) -> Claim {
     let (state, counter) = (ClaimState::Retained(vanished.since), vanished.record.counter);
-    Claim { state, counter, host: host.clone(), member: member.clone(), is_dead: false }
+    Claim { state, counter, host: host.clone(), member: member.clone(), is_dead: false, is_takeover: false }
 }
 
 /// A limited host must not use up the region's clock, so only the lower half of its counters advances it. The same goes for

@@ -34,6 +34,8 @@ pub struct Claim {
     pub member: MemberId,
     /// Whether the host is dead or expired.
     pub is_dead: bool,
+    /// Whether the member waits for its ordinal on purpose, if another one holds it.
+    pub is_takeover: bool,
 }
 
 impl Claim {
@@ -145,7 +147,7 @@ impl Claims {
                 Some(ClaimState::Retained(_)) => counts.retained += 1,
                 None => {}
             }
-            counts.conflicts += conflicts(claims);
+            counts.conflicts += losers(claims).count();
         }
         counts
     }
@@ -154,7 +156,10 @@ impl Claims {
     pub fn count_ordinals(&self) -> (usize, usize) {
         let all = self.ordinals.values().flat_map(BTreeMap::values);
         all.fold((0, 0), |(held, lost), claims| {
-            (held + usize::from(live(claims).is_some()), lost + conflicts(claims))
+            (
+                held + usize::from(live(claims).is_some()),
+                lost + losers(claims).filter(|claim| !claim.is_takeover).count(),
+            )
         })
     }
 
@@ -188,9 +193,9 @@ fn live(claims: &[Claim]) -> Option<&Claim> {
     claims.first().filter(|claim| claim.state == ClaimState::Live)
 }
 
-/// Counts the live members that lost the resource, except members of dead hosts.
-fn conflicts(claims: &[Claim]) -> usize {
-    claims.iter().skip(1).filter(|claim| claim.state == ClaimState::Live && !claim.is_dead).count()
+/// The live members that lost the resource, except members of dead hosts.
+fn losers(claims: &[Claim]) -> impl Iterator<Item = &Claim> {
+    claims.iter().skip(1).filter(|claim| claim.state == ClaimState::Live && !claim.is_dead)
 }
 
 fn insert(claims: &mut Vec<Claim>, claim: Claim) {
