@@ -13,6 +13,7 @@
 mod add;
 pub mod attach;
 mod attaching;
+mod capacity;
 mod confirm;
 mod containers;
 mod departures;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use gossip::id::{MemberId, NetworkId};
 use gossip::port::Port;
-use gossip::record::{DEFAULT_IFNAME_PREFIX, Discovery, MEMBERS_MAX, MemberState, NetworkRecord, PublicKey};
+use gossip::record::{DEFAULT_IFNAME_PREFIX, Discovery, MemberState, NetworkRecord, PublicKey};
 use ipnet::Ipv4Net;
 use netplumb::kernel::Container;
 use netplumb::state::PrivateKey;
@@ -17,6 +17,7 @@ use node_state::host::policy::{RULES_WAIT, RuleMode, RuleStanding};
 use node_state::host::{HostState, Standing};
 
 use super::attach::{AttachOptions, AttachRequest, Balance, OrdinalRequest, PODMAN_RESOLV_CONF, interface};
+use super::capacity;
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_forwarding, with_name};
 use crate::networks::subnets::{SubnetCheck, nets};
@@ -114,7 +115,7 @@ pub(super) fn add_member(
         placement: options.placement,
         is_reported: false,
     };
-    local.journal_mut().insert(entry.clone());
+    capacity::insert(local, entry.clone());
     Ok(AddOutcome::New(Box::new(entry)))
 }
 
@@ -194,7 +195,9 @@ pub(super) fn check_accepts_members(
     if let Some(reason) = local.not_joined() {
         return Ok(Some(reason));
     }
-    check_capacity(local)?;
+    if let Some(reason) = capacity::check(&local.journal)? {
+        return Ok(Some(reason));
+    }
     if local.here.guard.is_none() && local.journal.host.rules.mode(network) == RuleMode::Enforce {
         let (host, network) = (&local.here.host, local.resources.ledger.networks.written(network));
         return Err(Error::conflict(format!(
@@ -238,18 +241,6 @@ fn check_not_draining(local: &HostState) -> Result<(), Error> {
     let message = format!("host {} is being drained and accepts no new members", local.here.host);
     Err(Error::conflict(message)
         .hint("start the container on another host, or end the drain with `warren drain --host --off`"))
-}
-
-fn check_capacity(local: &HostState) -> Result<(), Error> {
-    if local.journal.all().count() < MEMBERS_MAX {
-        return Ok(());
-    }
-    let live = local.journal.live().count();
-    let released = MEMBERS_MAX - live;
-    let message = format!(
-        "this host has reached the limit of {MEMBERS_MAX} members ({live} live, {released} in cool-down)"
-    );
-    Err(Error::conflict(message).hint("attach again when the cool-downs are over, or use another host"))
 }
 
 /// This host's members in a container.

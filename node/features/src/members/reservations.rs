@@ -14,6 +14,7 @@ use node_state::host::model::{Entry, RuntimeEndpoint};
 
 use super::add::{address_requirement, check_accepts_members};
 use super::attach::{EndpointBinding, MemberSpec, OrdinalRequest, Reservation, web};
+use super::capacity;
 use super::listeners::reports_start_and_stop;
 use crate::networks::allocate::{Blocked, Round, allocate};
 use crate::networks::records::{new_subnet, with_name};
@@ -76,7 +77,7 @@ pub(super) fn reserve_address(
         is_reported: false,
         warnings: Vec::new(),
     };
-    local.journal_mut().insert(entry.clone());
+    capacity::insert(local, entry.clone());
     Ok(entry)
 }
 

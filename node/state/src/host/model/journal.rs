@@ -3,6 +3,7 @@
 
 mod rules;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -238,6 +239,28 @@ impl Journal {
         self.released.values().any(|r| r.torn_down && r.until <= now)
     }
 
+    /// Makes room for the container `name` in `network` by ending one cool-down early: its own, or else the oldest in the
+    /// network that has most. Returns false if no released member is torn down.
+    pub fn end_one_cool_down(&mut self, network: NetworkId, name: Option<&str>, now: Instant) -> bool {
+        let torn_down = self.released.iter().filter(|(_, released)| released.torn_down);
+        let cooling = Vec::from_iter(torn_down.filter_map(|(member, _)| self.get(member)));
+        let mut counts = BTreeMap::<NetworkId, usize>::new();
+        for entry in &cooling {
+            *counts.entry(entry.network).or_default() += 1;
+        }
+
+        let chosen = cooling.into_iter().max_by_key(|entry| {
+            let is_own = entry.network == network;
+            let returns = is_own && name.is_some() && entry.stable_name() == name;
+            (returns, counts[&entry.network], is_own, Reverse(entry.counter))
+        });
+        let Some(member) = chosen.map(|entry| entry.member.clone()) else { return false };
+
+        self.released.insert(member, Released { until: now, torn_down: true });
+        self.expire(now);
+        true
+    }
+
     /// Removes the members whose cool-down has ended and whose kernel objects are removed.
     pub fn expire(&mut self, now: Instant) -> Vec<Entry> {
         let expired = self.released.iter().filter(|(_, r)| r.torn_down && r.until <= now);
@@ -471,6 +494,29 @@ mod tests {
         assert_eq!(active(&journal), [1, 3, 5]);
         let beside: BTreeSet<_> = entries[..4].iter().map(|e| (e.network, Some(e.address))).collect();
         assert_eq!(journal.take_changed(), beside, "the container's other networks change too");
+    }
+
+    #[test]
+    fn a_full_host_ends_the_cool_downs_of_the_network_that_has_most() {
+        let now = Instant::now();
+        let quiet = NetworkId::random();
+        let mut journal = Journal::default();
+        for last in 1..=3 {
+            let network = if last == 1 { quiet } else { pn() };
+            let entry = Entry { network, container: format!("c{last}"), ..entry(last, MemberState::Ready) };
+            journal.insert(entry.clone());
+            journal.release(&entry.member, last.into(), now + std::time::Duration::from_secs(60));
+        }
+        assert!(!journal.end_one_cool_down(quiet, None, now), "the kernel still has the members");
+
+        for member in journal.to_tear_down() {
+            journal.mark_torn_down(&member);
+        }
+        for (name, left) in [("new", ["c1", "c3"]), ("c1", ["c2", "c3"])] {
+            let mut journal = journal.clone();
+            assert!(journal.end_one_cool_down(quiet, Some(name), now));
+            assert_eq!(Vec::from_iter(journal.all().map(|entry| entry.container.as_str())), left);
+        }
     }
 
     #[test]
