@@ -13,6 +13,7 @@
 mod add;
 pub mod attach;
 mod attaching;
+mod builds;
 mod capacity;
 mod confirm;
 mod containers;
@@ -54,7 +55,8 @@ pub use reallocate::claim_ordinal;
 pub(crate) use recover::{Recovery, Search, release_dead_entries};
 pub use replicas::has_stable_address;
 
-use self::attaching::{BuildQueue, PendingAttaches};
+use self::attaching::PendingAttaches;
+use self::builds::BuildQueue;
 use self::listeners::Starts;
 use crate::networks::allocate::RETRY;
 
