@@ -8,6 +8,7 @@ use crate::forwarder::Forwarder;
 use crate::message::question::Question;
 use crate::message::{CLASS_IN, Transport, rtype};
 use crate::netns;
+use crate::slots::Tenant;
 use hickory_server::proto::op::Message;
 use hickory_server::proto::rr::RData;
 use ipnet::Ipv4Net;
@@ -92,7 +93,7 @@ impl DockerResolver {
     }
 
     /// Whether the query is for the short name of a container in one of this container's other networks.
-    pub(crate) async fn has_name(&self, query: &[u8]) -> bool {
+    pub(crate) async fn has_name(&self, query: &[u8], tenant: &Tenant) -> bool {
         let networks =
             self.networks.get(NETWORKS_MAX_AGE, |last| self.networks_after(last.unwrap_or_default())).await;
         let Some(question) = Question::parse_first(query).filter(|_| !networks.with_names.is_empty()) else {
@@ -101,7 +102,7 @@ impl DockerResolver {
         let Some(label) = question.name.single_label() else { return false };
         let (question, subnets) = (&question, &networks.with_names);
         let ask = |last: Option<bool>| async move {
-            match self.forwarder.permit() {
+            match self.forwarder.in_flight.take(tenant) {
                 Some(_permit) => self.resolves_into(question, subnets).await,
                 None => last.unwrap_or(false),
             }

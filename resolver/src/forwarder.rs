@@ -6,15 +6,16 @@ use crate::host_names::HostNames;
 use crate::message::question::Question;
 use crate::message::{HEADER_BYTES, Transport};
 use crate::netns;
+use crate::slots::SharedSlots;
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpSocket, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -34,7 +35,7 @@ const IN_FLIGHT_MAX: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct Forwarder {
     upstreams: watch::Receiver<Vec<SocketAddr>>,
-    in_flight: Arc<Semaphore>,
+    pub(crate) in_flight: SharedSlots,
     origin: QueryOrigin,
     /// A forwarder that is used instead of this one whenever it has upstreams.
     preferred: Option<Arc<Forwarder>>,
@@ -76,7 +77,7 @@ impl Forwarder {
     pub fn new(upstreams: watch::Receiver<Vec<SocketAddr>>) -> Forwarder {
         Forwarder {
             upstreams,
-            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            in_flight: SharedSlots::new(IN_FLIGHT_MAX),
             origin: QueryOrigin::Host,
             preferred: None,
             host_names: watch::channel(HostNames::default()).1,
@@ -132,11 +133,6 @@ impl Forwarder {
         // RFC 1035 §4.1: recursion desired, one question, the root, NS, IN.
         let query = [0x57, 0x52, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
         self.forward(&query, Transport::Udp).await.is_some()
-    }
-
-    /// Reserves capacity for one query. `None` if too many are in flight.
-    pub(crate) fn permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.in_flight).try_acquire_owned().ok()
     }
 
     /// Forwards `query` and returns the reply, which has a different id. `None` if no upstream replies in time.
@@ -232,6 +228,9 @@ async fn query_by_udp(origin: &QueryOrigin, upstream: SocketAddr, query: &[u8]) 
     let socket = UdpSocket::from_std(origin.socket(upstream, Type::DGRAM)?.into())?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
+    // Thousands of queries may wait in vain, and need no buffer for that.
+    socket.ready(Interest::READABLE | Interest::ERROR).await?;
+
     let mut reply = Vec::with_capacity(usize::from(u16::MAX));
     loop {
         reply.clear();

@@ -21,6 +21,7 @@ mod netns;
 mod scope;
 mod search;
 mod server;
+mod slots;
 mod stable;
 #[cfg(test)]
 mod test_fixtures;

@@ -1,6 +1,7 @@
 //! The name service: a zone for each network with members on this host, and a listener for each container.
 
 mod fd_store;
+mod findings;
 mod name_servers;
 mod namespaces;
 mod redirect;
@@ -31,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::fd_store::FdStore;
+pub use self::findings::busy_networks;
 use self::name_servers::ServerOrder;
 pub use self::namespaces::NamespaceNames;
 use self::redirect::Redirect;
@@ -211,6 +213,11 @@ impl DnsService {
     /// The names in the namespaces of this host's pods and allocations.
     pub fn namespaces(&self) -> NamespaceNames {
         self.namespaces.clone()
+    }
+
+    /// What all listeners share.
+    pub fn context(&self) -> ListenerContext {
+        self.context.clone()
     }
 
     /// The counters of all listeners.

@@ -25,7 +25,7 @@ use gossip::quic::Links;
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use netplumb::state::Vtep;
-use node_agent::dns::{DnsService, DnsSockets};
+use node_agent::dns::{DnsService, DnsSockets, busy_networks};
 use node_agent::store::{Store, StoredState};
 use node_agent::{Registry, RunningLoop, core_findings};
 use node_state::config::Config;
@@ -144,6 +144,7 @@ where
     if let Some(revocation) = identity.revocation() {
         region::expel(&mut local, &revocation);
     }
+    let listeners = dns.context();
     let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));
 
     let mut registry = Registry::default();
@@ -151,6 +152,7 @@ where
     registry.findings.add(move |state, _| core_findings(&core, state, &state_dir));
     // Warnings are listed in the order of their sources, and these are the ones that users feel.
     let failures = traffic::FailureWatch::start(&handle, &mut registry);
+    registry.findings.add(move |state, _| busy_networks(&listeners, &state.networks));
     if let Some(certificates) = &certificates {
         clocks::start(&handle, &mut registry, transport.counters());
         certificates.watch(&handle, &mut registry, transport.counters());

@@ -1,9 +1,9 @@
 //! Limits on each container's use of the host's resources.
 
+use crate::slots::SharedSlots;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// Default limit on queries per second for one container. A CPU core can answer ten times as many.
@@ -18,7 +18,7 @@ const CONNECTIONS_MAX: usize = 2048;
 #[derive(Clone, Debug)]
 pub struct Limits {
     per_query: Duration,
-    pub(super) connections: Arc<Semaphore>,
+    pub(super) connections: SharedSlots,
 }
 
 impl Default for Limits {
@@ -32,7 +32,7 @@ impl Limits {
     /// when it is full. 0 means no limit.
     pub fn per_container(queries_per_s: u32) -> Limits {
         let per_query = Duration::from_secs(1).checked_div(queries_per_s).unwrap_or_default();
-        Limits { per_query, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
+        Limits { per_query, connections: SharedSlots::new(CONNECTIONS_MAX) }
     }
 
     /// Creates the rate limiter of a new container.

@@ -11,7 +11,8 @@ use crate::message::question::Question;
 use crate::message::rcode::NXDOMAIN;
 use crate::scope::Scope;
 use crate::search::RecentMisses;
-use std::collections::BTreeMap;
+use crate::slots::{HeldSlot, Tenant};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
@@ -25,7 +26,7 @@ const SHORT_NAMES_MAX: usize = 512;
 
 /// A query's permits for the container's and the host's in-flight limits. A query for a short name needs the host
 /// permit only if Docker resolves that name.
-type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+type Permits = (OwnedSemaphorePermit, Option<HeldSlot>);
 
 /// What all listeners of a host share. Clones share counters and limits.
 #[derive(Clone, Debug)]
@@ -38,6 +39,14 @@ pub struct ListenerContext {
     pub limits: Limits,
 }
 
+impl ListenerContext {
+    /// The ids of the networks that have lately used up their share of the host's forwarded queries or connections.
+    pub fn busy_networks(&self) -> BTreeSet<String> {
+        let limits = [&self.forwarder.in_flight, &self.limits.connections];
+        limits.into_iter().flat_map(|slots| slots.refused_networks()).collect()
+    }
+}
+
 /// An upstream's reply, which several queries may wait for. `None` if no upstream has replied.
 type PendingReply = OnceCell<Option<Vec<u8>>>;
 
@@ -45,6 +54,7 @@ type PendingReply = OnceCell<Option<Vec<u8>>>;
 #[derive(Clone)]
 pub(super) struct QueryHandler {
     scopes: watch::Receiver<Arc<Scope>>,
+    tenant: Tenant,
     /// The counters of the scope's zones.
     zone_counters: Vec<Arc<NetworkCounters>>,
     /// The counters of the first zone, for names in no zone.
@@ -85,6 +95,7 @@ impl QueryHandler {
         let ListenerContext { forwarder, counters, limits } = context;
         let scope = Arc::clone(&scopes.borrow_and_update());
         let mut handler = QueryHandler {
+            tenant: tenant_of(&scope),
             zone_counters: Vec::new(),
             default_counters: counters.network(""),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
@@ -110,6 +121,10 @@ impl QueryHandler {
         &self.counters
     }
 
+    pub(super) fn current_tenant(&self) -> Tenant {
+        tenant_of(&self.scopes.borrow())
+    }
+
     /// Waits until the rate limit permits another query.
     pub(super) async fn wait_for_rate_limit(&self) {
         if let Some(at) = self.rate_limiter.next_query_at(Instant::now()) {
@@ -123,6 +138,7 @@ impl QueryHandler {
         let (scope, has_changed) = (Arc::clone(&current), current.has_changed());
         drop(current);
         if has_changed {
+            self.tenant = tenant_of(&scope);
             self.select_counters(&scope);
         }
         QueryBatch { scope, began: Instant::now() }
@@ -218,7 +234,10 @@ impl QueryHandler {
     }
 
     fn forward(&mut self, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> Action {
-        let permits = Arc::clone(&self.in_flight).try_acquire_owned().ok().zip(self.forwarder.permit());
+        let permits = Arc::clone(&self.in_flight)
+            .try_acquire_owned()
+            .ok()
+            .zip(self.forwarder.in_flight.take(&self.tenant));
         let Some((of_container, of_host)) = permits else {
             servfail(query, out);
             self.counters.count_forwarded(ForwardOutcome::Busy);
@@ -231,6 +250,7 @@ impl QueryHandler {
     fn forwarded(&mut self, query: &[u8], transport: Transport, permits: Permits) -> ForwardedQuery {
         ForwardedQuery {
             query: query.to_vec(),
+            tenant: self.tenant.clone(),
             short_name: None,
             reply: self.pending_reply(query),
             transport,
@@ -265,6 +285,7 @@ struct ShortNameReply {
 /// A query that is waiting for an upstream.
 pub(super) struct ForwardedQuery {
     query: Vec<u8>,
+    tenant: Tenant,
     short_name: Option<ShortNameReply>,
     reply: Arc<PendingReply>,
     transport: Transport,
@@ -286,13 +307,13 @@ impl ForwardedQuery {
     /// Waits for the upstream's reply. Returns SERVFAIL if there is none.
     pub(super) async fn run(mut self) -> ForwardedReply {
         if let Some(ShortNameReply { docker, reply, counters }) = self.short_name
-            && !docker.has_name(&self.query).await
+            && !docker.has_name(&self.query, &self.tenant).await
         {
             counters.count(self.transport, rcode(&reply));
             self.counters.count_durations(self.started.elapsed(), 1);
             return ForwardedReply { reply, counters: self.counters, _permits: self.permits };
         }
-        self.permits.1 = self.permits.1.or_else(|| self.forwarder.permit());
+        self.permits.1 = self.permits.1.or_else(|| self.forwarder.in_flight.take(&self.tenant));
         let forward = || async {
             self.permits.1.as_ref()?;
             self.forwarder.forward(&self.query, self.transport).await
@@ -313,6 +334,10 @@ impl ForwardedQuery {
         self.counters.count_durations(self.started.elapsed(), 1);
         ForwardedReply { reply, counters: self.counters, _permits: self.permits }
     }
+}
+
+fn tenant_of(scope: &Scope) -> Tenant {
+    scope.zones().iter().map(|zone| zone.network().to_owned()).collect()
 }
 
 /// The response code in a reply's header.

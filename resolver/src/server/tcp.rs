@@ -4,13 +4,13 @@ use super::limits::Limits;
 use super::query_handler::{Action, ForwardedReply, QueryHandler};
 use super::socket::{BACKOFF, TrackedSocket};
 use crate::message::Transport;
+use crate::slots::HeldSlot;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -44,8 +44,8 @@ pub(super) async fn accept(listener: TrackedSocket<TcpListener>, handler: QueryH
         if connections.len() >= CONNECTIONS_MAX {
             evict(&mut connections);
         }
-        // If the host-wide connection limit has been reached, close the new connection. The client will retry.
-        let Ok(permit) = Arc::clone(&limits.connections).try_acquire_owned() else { continue };
+        // If the network has its share of the host's connections, close the new connection. The client will retry.
+        let Some(permit) = limits.connections.take(&handler.current_tenant()) else { continue };
         let activity = Activity { started, last_ms: Arc::default() };
         activity.mark();
         let task = tasks.spawn(serve(stream, handler.clone(), activity.clone(), permit));
@@ -87,7 +87,7 @@ async fn serve(
     stream: TrackedSocket<TcpStream>,
     handler: QueryHandler,
     activity: Activity,
-    _permit: OwnedSemaphorePermit,
+    _permit: HeldSlot,
 ) {
     let received = Vec::with_capacity(READ_BYTES);
     let mut session = Session { stream, handler, activity, received, forwarded: JoinSet::new() };

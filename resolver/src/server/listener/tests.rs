@@ -428,8 +428,9 @@ async fn above_the_hosts_limit_only_new_connections_are_closed() {
     let mut early = TcpStream::connect(server.tcp).await.unwrap();
     early.write_all(&tcp::framed(&query_for_member())).await.unwrap();
     assert!(receive_framed(&mut early).await.is_some());
-    let all = limits.connections.available_permits();
-    let taken = limits.connections.try_acquire_many(all as u32).unwrap();
+    let taken = Vec::from_iter(
+        (0..10_000).map_while(|tenant: u32| limits.connections.take(&[tenant.to_string()].into())),
+    );
     let mut late = TcpStream::connect(server.tcp).await.unwrap();
     assert_eq!(receive_framed(&mut late).await, None);
     early.write_all(&tcp::framed(&query_for_member())).await.unwrap();
