@@ -26,8 +26,8 @@ use crate::replication::snapshot::{self, Snapshot};
 const SEED_PERIOD: u64 = 10;
 /// What is cached about forgotten hosts is dropped every Nth interval.
 const CLEANUP_PERIOD: u64 = 1200;
-/// The number of suspects to contact per interval is `SUSPECT_DIGESTS_BYTES` divided by the size of one digest, but at
-/// least `SUSPECTS_MIN`.
+/// A host that nobody calls contacts this many suspects per interval: `SUSPECT_DIGESTS_BYTES` divided by the size of one
+/// digest, but at least `SUSPECTS_MIN`.
 const SUSPECTS_MIN: usize = 8;
 const SUSPECT_DIGESTS_BYTES: usize = 128 << 10;
 const DIGEST_ENTRY_BYTES: usize = 48;
@@ -92,7 +92,7 @@ impl GossipTask {
         let is_recovering = |host: &HostId| self.builder.is_live(&host.node_id(), now);
         let suspects = suspects(&view, now, self.context.config.timings.detection, is_recovering);
         let suspects = suspects.chain(self.builder.late(self.checked_at));
-        for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len())) {
+        for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len(), callers.len())) {
             self.rounds.start(address);
         }
         let alone = self.builder.reachable().is_empty();
@@ -165,9 +165,11 @@ fn silent_hosts(view: &View) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// Number of suspects to contact in one interval.
-fn suspects_max(hosts: usize) -> usize {
-    (SUSPECT_DIGESTS_BYTES / (DIGEST_ENTRY_BYTES * hosts.max(1))).max(SUSPECTS_MIN)
+/// Number of suspects to contact in one interval. A host with several `callers` in the last one is not in a small part of the
+/// region, and gets the heartbeats through them. Without this, overload causes suspicions, and those cause more load.
+fn suspects_max(hosts: usize, callers: usize) -> usize {
+    let alone = (SUSPECT_DIGESTS_BYTES / (DIGEST_ENTRY_BYTES * hosts.max(1))).max(SUSPECTS_MIN);
+    (alone / (1 + callers).pow(2)).max(FAN_OUT)
 }
 
 /// Suspects, hosts that have been dead for less than `bound`, and dead hosts whose heartbeats have resumed.
@@ -319,6 +321,19 @@ mod tests {
             (name.parse::<HostId>().unwrap(), host)
         });
         View { hosts: hosts.collect(), ..View::default() }
+    }
+
+    #[test]
+    fn hosts_that_all_suspect_each_other_at_most_double_their_rounds() {
+        for hosts in [20, 50, 200, 1000] {
+            let mut rounds = 0;
+            for _ in 0..3 {
+                // On average, a host is called as often as it calls.
+                rounds = FAN_OUT + suspects_max(hosts, rounds).min(hosts - 1);
+            }
+            assert!(rounds <= 2 * FAN_OUT, "{hosts} hosts: {rounds}");
+            assert!(suspects_max(hosts, 0) >= SUSPECTS_MIN);
+        }
     }
 
     #[test]
