@@ -28,6 +28,7 @@ use node_state::host::allocation::{ChangedNetworks, Ledger};
 use node_state::host::model::{Entry, Journal};
 use node_state::host::projection::HiddenNames;
 use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
+use tokio::runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -54,6 +55,11 @@ pub trait DnsSockets: Send + Sync + 'static {
     /// # Errors
     /// See [`Sockets::open`].
     fn open(&self, netns: &NetnsRef, listener: SocketAddrV4) -> io::Result<Option<Sockets>>;
+
+    /// The runtime that answers the queries.
+    fn runtime(&self) -> runtime::Handle {
+        runtime::Handle::current()
+    }
 
     /// Whether Docker's resolver listens in a container's namespace.
     fn has_docker_resolver(&self, _netns: &NetnsRef) -> bool {
@@ -270,6 +276,9 @@ impl DnsService {
             let redirect = self.sockets.redirect(netns, self.dns.port, self.dns.forward && forward)?;
             self.redirects.extend(redirect.map(|redirect| (netns.cookie, redirect)));
         }
+
+        let runtime = self.sockets.runtime();
+        let _entered = runtime.enter();
         match (self.redirects.get_mut(&netns.cookie), self.containers.get(&netns.cookie)) {
             (Some(redirect), Some(container)) => redirect.serve(container.scope.subscribe(), &self.context),
             _ => Ok(()),
@@ -307,8 +316,12 @@ impl DnsService {
                 tracing::warn!(%container, "cannot watch the container's resolv.conf: {error}; start it with `--dns {listen}`");
             }
         }
-        let serve = |sockets| Listener::serve(sockets, scopes, context);
-        let listener = sockets.map(serve).transpose().map_err(|error| {
+        let listener = sockets.map(|sockets| {
+            let runtime = self.sockets.runtime();
+            let _entered = runtime.enter();
+            Listener::serve(sockets, scopes, context)
+        });
+        let listener = listener.transpose().map_err(|error| {
             Error::new(ErrorKind::Failed, format!("cannot serve DNS in the container: {error}"))
         })?;
         let forward = visible.forward;

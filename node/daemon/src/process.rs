@@ -30,6 +30,7 @@ use node_runtimes::orchestrators::{kubernetes, nomad};
 use node_runtimes::{cdi, cni, disconnections, networks, watch};
 use node_state::config::{Config, Gossip};
 use node_state::error::Error;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
@@ -67,22 +68,26 @@ pub fn start(
         Certificates::new(certificates::load(&config)?, Arc::new(displacement::applied(config.clone())));
     heap::tune();
     std::thread::spawn(beside);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(
-            std::thread::available_parallelism()
-                .map_or(1, usize::from)
-                .clamp(WORKER_THREADS_MIN, WORKER_THREADS_MAX),
-        )
-        .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
-        .enable_all()
-        .build()
-        .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))?;
+    // The kernel runs threads that mostly sleep at once, so lookups on their own threads never wait for the agent's other work.
+    let dns = new_runtime("dns")?;
+    let runtime = new_runtime("agent")?;
     runtime.spawn(heap::return_free_memory());
-    if let Some((address, sockets)) = runtime.block_on(serve(&config, certificates, inherited, log))? {
+    if let Some((address, sockets)) = runtime.block_on(serve(&config, certificates, inherited, log, &dns))? {
         tracing::warn!("restarting at {address}, the address at which this host reaches the region");
         return Err(service::restart(&again, &sockets));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn new_runtime(thread_name: &str) -> Result<Runtime, Error> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    tokio::runtime::Builder::new_multi_thread()
+        .thread_name(thread_name)
+        .worker_threads(cores.clamp(WORKER_THREADS_MIN, WORKER_THREADS_MAX))
+        .thread_keep_alive(BLOCKING_THREAD_IDLE_MAX)
+        .enable_all()
+        .build()
+        .map_err(|e| Error::failed(format!("cannot start the async runtime: {e}")))
 }
 
 /// The MTU of the underlay.
@@ -108,6 +113,7 @@ async fn serve(
     certificates: Certificates,
     mut inherited: Inherited,
     log: &LogArgs,
+    dns: &Runtime,
 ) -> anyhow::Result<Option<(IpAddr, Vec<OwnedFd>)>> {
     let (config, identity) = (certificates.config.clone(), certificates.identity.clone());
     std::fs::create_dir_all(&config.run_dir)
@@ -119,7 +125,7 @@ async fn serve(
     service::starting("waiting for the engine");
     let engine = Arc::new(engine::find(&config, log)?);
     service::starting("checking the kernel and the disk");
-    let seams = open_environment(&config, &certificates, &engine).await?;
+    let seams = open_environment(&config, &certificates, &engine, dns).await?;
     // Fail before the start is counted, or the agent would wait for up to a minute after the repair.
     let http = listeners::http(&config)?;
     note_start(&config, &seams.store, &seams.boot_id);
@@ -196,6 +202,7 @@ async fn open_environment(
     config: &Config,
     certificates: &Certificates,
     engine: &Arc<EngineClient>,
+    dns: &Runtime,
 ) -> anyhow::Result<Environment<NetlinkKernel, DirStore, Arc<Quic>>> {
     let kernel = NetlinkKernel::new(&config.run_dir, config.backend, engine.clone())
         .context("cannot access the kernel's network configuration")?;
@@ -210,7 +217,7 @@ async fn open_environment(
         store,
         clock: Arc::new(gossip::unix_ns),
         boot_id: boot_id()?,
-        dns_listener: Arc::new(FdStore::new(engine.clone())),
+        dns_listener: Arc::new(FdStore::new(engine.clone(), dns.handle().clone())),
         certificates: Some(certificates.clone()),
         links: Some(wire.links()),
     })

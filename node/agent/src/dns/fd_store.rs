@@ -11,17 +11,21 @@ use netplumb::engine::EngineClient;
 use netplumb::nft::redirect::RedirectOwner;
 use netplumb::state::NetnsRef;
 use resolver::{DockerResolver, Sockets};
+use tokio::runtime;
 
 use super::DnsSockets;
 use super::redirect::{self, Redirect};
 
 /// Opens sockets in containers' namespaces, and stores copies in the engine process.
-pub struct FdStore(Arc<EngineClient>);
+pub struct FdStore {
+    engine: Arc<EngineClient>,
+    runtime: runtime::Handle,
+}
 
 impl FdStore {
-    /// Stores copies in this engine, and in the engines that replace it.
-    pub fn new(engine: Arc<EngineClient>) -> FdStore {
-        FdStore(engine)
+    /// Stores copies in this engine, and in the engines that replace it. `runtime` answers the queries.
+    pub fn new(engine: Arc<EngineClient>, runtime: runtime::Handle) -> FdStore {
+        FdStore { engine, runtime }
     }
 
     /// Returns the sockets and the `N` additional descriptors that the agent's previous run stored under `name`. If the
@@ -31,7 +35,7 @@ impl FdStore {
         name: &str,
         listener: SocketAddrV4,
     ) -> io::Result<Option<(Sockets, [OwnedFd; N])>> {
-        let Some(mut stored) = self.0.stored_fds(name)?.map(Vec::into_iter) else { return Ok(None) };
+        let Some(mut stored) = self.engine.stored_fds(name)?.map(Vec::into_iter) else { return Ok(None) };
         if let (Some(udp), Some(tcp), Ok(more)) =
             (stored.next(), stored.next(), Vec::from_iter(stored).try_into())
         {
@@ -40,7 +44,7 @@ impl FdStore {
                 return Ok(Some((sockets, more)));
             }
         }
-        self.0.remove_fds(name);
+        self.engine.remove_fds(name);
         Ok(None)
     }
 
@@ -52,7 +56,7 @@ impl FdStore {
 
     fn try_store(&self, name: &str, descriptors: &[BorrowedFd<'_>]) -> anyhow::Result<()> {
         let copies = descriptors.iter().map(BorrowedFd::try_clone_to_owned).collect::<io::Result<_>>()?;
-        Ok(self.0.store_fds(name, copies)?)
+        Ok(self.engine.store_fds(name, copies)?)
     }
 }
 
@@ -65,6 +69,10 @@ impl DnsSockets for FdStore {
         let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), listener)?;
         self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd()]);
         Ok(Some(sockets))
+    }
+
+    fn runtime(&self) -> runtime::Handle {
+        self.runtime.clone()
     }
 
     fn has_docker_resolver(&self, netns: &NetnsRef) -> bool {
@@ -91,10 +99,13 @@ impl DnsSockets for FdStore {
     fn retain(&self, cookies: &BTreeSet<u64>) {
         let keep: BTreeSet<String> =
             cookies.iter().flat_map(|cookie| [name(*cookie), docker_name(*cookie)]).collect();
-        for name in
-            self.0.stored_names().into_iter().filter(|name| name.starts_with("dns-") && !keep.contains(name))
+        for name in self
+            .engine
+            .stored_names()
+            .into_iter()
+            .filter(|name| name.starts_with("dns-") && !keep.contains(name))
         {
-            self.0.remove_fds(&name);
+            self.engine.remove_fds(&name);
         }
     }
 }
