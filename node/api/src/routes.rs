@@ -111,7 +111,7 @@ fn network_routes() -> ApiRouter<ApiState> {
                 networks::update,
                 operation(
                     "updateNetwork",
-                    "Updates a network that was created on this host or has members here.",
+                    "Updates a network. It then stays, with its settings, until it is removed.",
                     &[NotFound, PermissionDenied, Unavailable, Failed],
                 ),
             )

@@ -2,6 +2,7 @@
 //! even when it has no members.
 
 pub(crate) mod allocate;
+mod capacity;
 mod change;
 mod findings;
 mod heirs;

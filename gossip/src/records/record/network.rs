@@ -45,6 +45,9 @@ pub struct NetworkRecord {
     /// How the names of new members' interfaces start. `None` means `wg`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname_prefix: Option<Setting<IfnamePrefix>>,
+    /// Whether a host has begun to keep the network for its settings, although nobody had created it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub implicit: bool,
     /// Set by a host that publishes the network even without members. Unlike the other fields, it differs between hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeper: Option<Keeper>,
@@ -60,7 +63,7 @@ pub struct NetworkRecord {
 pub enum Keeper {
     /// The network was created on the host.
     Creator(String),
-    /// The host stands in for a creator that is gone.
+    /// The host stands in for a creator that is gone or lacks the latest settings, or for none.
     Heir(String),
 }
 
@@ -80,6 +83,7 @@ impl NetworkRecord {
             internal: None,
             domains: None,
             ifname_prefix: None,
+            implicit: false,
             keeper: None,
             unknown,
         }

@@ -79,7 +79,7 @@ pub struct NetworkDetail {
     pub ula: Ipv6Net,
     /// Whether the network was created on this host. If so, it exists until it is removed here, even if empty.
     pub created_here: bool,
-    /// The hosts that keep the network, because the host that has created it is gone or down.
+    /// The hosts that keep the network, because nobody has created it, or its creator is gone or lacks a new setting.
     #[serde(default)]
     #[schemars(with = "Vec<schema::HostId>")]
     pub heirs: Vec<HostId>,

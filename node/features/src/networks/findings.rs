@@ -5,6 +5,7 @@ use node_state::finding::{Finding, Impact};
 use node_state::host::allocation::Ledger;
 use node_state::text::count;
 
+use super::capacity;
 use super::subnets::hidden_routes;
 
 pub(super) fn all(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
@@ -21,6 +22,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
         let fix = "If this persists, find the hosts with `warren ps --all` and check their agents";
         findings.push(Finding::problem("address-conflict", Impact::Passing, &state.here.region, what, fix));
     }
+    findings.extend(capacity::finding(&state.journal, &state.here.host));
     findings.extend(hidden_routes(&ledger.networks, &state.host.routes));
     findings
 }

@@ -1,5 +1,5 @@
-//! A network that somebody has created stays until somebody removes it. When its creator is gone, another host inherits
-//! the network, and hands it back if the creator returns.
+//! A network that somebody has created or configured stays until somebody removes it. When its creator is gone or lacks a
+//! new setting, another host inherits the network, and hands it back once the creator has caught up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +16,8 @@ use node_state::host::HostState;
 use node_state::host::allocation::networks::Networks;
 use tokio::time::Instant;
 
-/// Maximum number of networks that one host keeps. The limit exists because every host in the region stores a record of
-/// each network.
-pub(super) const CREATED_MAX: usize = 512;
+use super::capacity::can_inherit;
+
 /// How long each host waits for the one before it, which may not know the network.
 const TURN: Duration = Duration::from_secs(3);
 
@@ -113,8 +112,10 @@ impl Succession {
 
         let earlier = earlier_heirs(local);
         let now = local.now;
-        for (network, orphan) in self.orphans.extract_if(.., |_, orphan| now >= orphan.turn_after(&earlier)) {
-            inherit(local, network, orphan.record);
+        // An orphan stays on the list until it has a keeper, because this host may have room only later.
+        for (network, orphan) in self.orphans.iter().filter(|(_, orphan)| now >= orphan.turn_after(&earlier))
+        {
+            inherit(local, *network, orphan.record.clone());
         }
     }
 }
@@ -142,11 +143,11 @@ fn earlier_heirs(local: &HostState) -> Vec<HostId> {
 /// Starts keeping a network, if this host has room for it.
 pub(super) fn inherit(local: &mut HostState, network: NetworkId, record: NetworkRecord) {
     let kept = local.journal.created_networks();
-    if kept.contains_key(&network) || kept.len() >= CREATED_MAX || local.here.limit.is_set() {
+    if kept.contains_key(&network) || !can_inherit(&local.journal) || local.here.limit.is_set() {
         return;
     }
 
-    tracing::info!(%network, name = ?record.name, "keeping a network whose creator is gone");
+    tracing::info!(%network, name = ?record.name, "keeping a network that this host has not created");
     local.journal_mut().create_network(network, record);
     local.journal_mut().host.inherited.insert(network);
 }

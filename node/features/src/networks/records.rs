@@ -15,8 +15,9 @@ use node_state::host::{HostState, limit};
 use node_state::text::{count, some_names};
 
 use super::allocate::{Blocked, Round, allocate};
+use super::capacity;
 use super::change::NetworkChange;
-use super::heirs::{CREATED_MAX, has_live_keeper, inherit};
+use super::heirs::{has_live_keeper, inherit};
 use super::subnets::{self, nets_of_hosts};
 
 /// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`
@@ -35,13 +36,8 @@ pub(super) fn create_network(
     if let Some(reason) = local.not_joined() {
         return Err(Blocked::retry(local, reason));
     }
-    let created = local.journal.created_networks();
-    if created.len() >= CREATED_MAX && !created.contains_key(&network) {
-        let message = format!("this host has reached the limit of {CREATED_MAX} created networks");
-        return Err(Error::conflict(message)
-            .hint("remove unused ones with `warren network rm`, or create this one on another host")
-            .into());
-    }
+    capacity::check_creation(local, network)?;
+
     let requirements = Requirements {
         network,
         subnet: subnet.unwrap_or_else(|| new_subnet(local, &written, iter::empty())),
@@ -141,13 +137,22 @@ fn used_by_guest(network: &IdOrName<NetworkId>, name: &ProcessType, host: &HostI
         .hint(format!("run `warren guest rm {name}` on {host} first"))
 }
 
-/// Takes a network out of the runtimes of all hosts, unless a host keeps it or has members in it.
+/// Takes a network out of the runtimes of all hosts, unless somebody has created it or it has members.
 pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
-    if is_wanted(&local.view, network) {
+    let record = local.resources.ledger.networks.get(network);
+    let has_only_settings = record.as_ref().is_some_and(|record| record.implicit)
+        && local.view.hosts.values().all(|host| {
+            !host.records.has_created(network)
+                && host.records.members_in(network).all(|(_, member)| member.state == MemberState::Released)
+        });
+    if is_wanted(&local.view, network) && !has_only_settings {
         return;
     }
 
-    let claim = local.resources.ledger.networks.get(network).map_or(0, |record| record.counter);
+    if has_only_settings {
+        local.journal_mut().stop_keeping(network);
+    }
+    let claim = record.map_or(0, |record| record.counter);
     local.journal_mut().announce_removals().networks.add(network, claim);
 }
 
@@ -166,21 +171,37 @@ fn other_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
     others.filter(|(_, host)| host.records.has_created(network)).map(|(id, _)| id.clone()).collect()
 }
 
-/// This host's record of a network that was created here or has members here.
+/// The record of a network whose settings this host can change.
 pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Result<NetworkRecord, Error> {
     let network = written.id(&local.here.region);
     limit::check(&local.here, &local.view, network)?;
     let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
-    own.or(local.journal.created_networks().get(&network)).cloned().ok_or_else(|| {
-        let keeper = local.live_hosts().find(|(_, host)| host.records.keeps(network));
-        let keeper = keeper.map_or("the host that created it", |(id, _)| id.as_str());
-        Error::not_found(format!("{written} has no members on this host")).hint(format!(
-            "run the command on a host with a member of this network (see `warren ps --all`), or on {keeper}"
-        ))
-    })
+    if let Some(record) = own.or(local.journal.created_networks().get(&network)) {
+        return Ok(record.clone());
+    }
+
+    let record = local.resources.ledger.networks.get(network);
+    let record = record
+        .filter(|_| !is_removed(&local.view, &local.journal, network))
+        .ok_or_else(|| not_found(written))?;
+    let obstacle = if local.here.limit.is_set() {
+        "is limited"
+    } else if !local.is_joined() {
+        "has not joined the region"
+    } else if !capacity::can_inherit(&local.journal) {
+        "keeps too many other networks"
+    } else {
+        return Ok(record);
+    };
+    Err(Error::not_found(format!("{written} has no members on this host, which {obstacle}"))
+        .hint("run the command on another host"))
 }
 
-/// Changes the settings of a network that was created here or has members here.
+pub(super) fn not_found(network: &IdOrName<NetworkId>) -> Error {
+    Error::not_found(format!("network {network} not found")).hint("`warren networks` lists all networks")
+}
+
+/// Changes the settings of a network.
 pub(super) fn update_network(
     local: &mut HostState,
     written: &IdOrName<NetworkId>,
@@ -253,16 +274,21 @@ pub(crate) fn with_forwarding(
 
 fn replace_network_record(local: &mut HostState, network: NetworkId, record: &NetworkRecord) {
     let own: Vec<Entry> = local.journal.live().filter(|e| e.network == network).cloned().collect();
+    let reaches_keeper = !own.is_empty() && has_live_keeper(&local.view, network);
     for entry in own {
         local.change_entry(Entry { claim: record.clone(), ..entry });
     }
+
+    let has_keeper = local.view.hosts.values().any(|host| !host.is_limited() && host.records.keeps(network));
+    let record = NetworkRecord {
+        implicit: record.implicit || !(has_keeper || local.here.limit.is_set()),
+        ..record.clone()
+    };
     if local.journal.created_networks().contains_key(&network) {
-        local.journal_mut().create_network(network, record.clone());
-    } else if !has_live_keeper(&local.view, network)
-        && local.view.hosts.values().any(|host| !host.is_limited() && host.records.keeps(network))
-    {
-        // The creator misses this change, which would otherwise end with the network's last member.
-        inherit(local, network, record.clone());
+        local.journal_mut().create_network(network, record);
+    } else if !reaches_keeper && record.settings_counter() > 0 {
+        // Otherwise the change would end with the network's last member, or would not be published at all.
+        inherit(local, network, record);
     }
 }
 

@@ -55,14 +55,34 @@ struct SharedSettings {
     ifname_prefix: Option<Setting<IfnamePrefix>>,
     name: Option<Name>,
     ipv6: bool,
+    implicit: bool,
 }
 
 impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
         let NetworkRecord {
-            forwarding, requests, balance, internal, domains, ifname_prefix, name, ipv6, ..
+            forwarding,
+            requests,
+            balance,
+            internal,
+            domains,
+            ifname_prefix,
+            name,
+            ipv6,
+            implicit,
+            ..
         } = record.clone();
-        SharedSettings { forwarding, requests, balance, internal, domains, ifname_prefix, name, ipv6 }
+        SharedSettings {
+            forwarding,
+            requests,
+            balance,
+            internal,
+            domains,
+            ifname_prefix,
+            name,
+            ipv6,
+            implicit,
+        }
     }
 
     /// Merges two sets of settings, keeping the latest value of each. Names cannot conflict, because a network's id is
@@ -77,12 +97,22 @@ impl SharedSettings {
             ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
             name: self.name.or(other.name),
             ipv6: self.ipv6 || other.ipv6,
+            implicit: self.implicit || other.implicit,
         }
     }
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
-        let SharedSettings { forwarding, requests, balance, internal, domains, ifname_prefix, name, ipv6 } =
-            self;
+        let SharedSettings {
+            forwarding,
+            requests,
+            balance,
+            internal,
+            domains,
+            ifname_prefix,
+            name,
+            ipv6,
+            implicit,
+        } = self;
         NetworkRecord {
             forwarding,
             requests,
@@ -92,6 +122,7 @@ impl SharedSettings {
             ifname_prefix,
             name,
             ipv6,
+            implicit,
             ..record
         }
     }
@@ -158,7 +189,8 @@ pub fn setting_counter_bound(is_limited: bool) -> u64 {
 fn as_counted(host: &Host, record: &NetworkRecord) -> NetworkRecord {
     // A limited host must not open the containers of other hosts to the outside.
     let internal = record.internal.filter(|setting| !(setting.disabled && host.is_limited()));
-    NetworkRecord { keeper: None, internal, ..record.clone() }
+    let implicit = record.implicit && !host.is_limited();
+    NetworkRecord { keeper: None, internal, implicit, ..record.clone() }
         .with_settings_below(setting_counter_bound(host.is_limited()))
 }
 
@@ -196,6 +228,7 @@ fn is_lost(
         || (before.ifname_prefix == all.ifname_prefix && prefix < all.ifname_prefix.as_ref())
         || (before.name.is_some() && !has_name)
         || (before.ipv6 && !has_ipv6)
+        || (before.implicit && !after.is_some_and(|after| after.implicit))
 }
 
 impl Networks {
