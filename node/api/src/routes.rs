@@ -119,7 +119,7 @@ fn network_routes() -> ApiRouter<ApiState> {
                 networks::remove,
                 operation(
                     "removeNetwork",
-                    "Removes a network that was created on this host and has no members.",
+                    "Removes a network that has no members, whichever hosts have created it.",
                     &[NotFound, Conflict, Unavailable, Failed],
                 ),
             ),

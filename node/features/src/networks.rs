@@ -7,6 +7,7 @@ mod change;
 mod findings;
 mod heirs;
 pub mod records;
+pub mod removal;
 pub mod subnets;
 
 use gossip::id::{IdOrName, NetworkId};
@@ -27,6 +28,7 @@ pub struct NetworkAdmin {
 impl NetworkAdmin {
     pub(crate) fn start(handle: &Handle, registry: &mut Registry) -> NetworkAdmin {
         registry.answer(handle, allocate::coordinate);
+        registry.answer(handle, removal::answer);
         registry.findings.add(findings::all);
         registry.spawn(expire_removals(handle.clone()));
         registry.spawn(heirs::keep_networks(handle.clone()));
@@ -52,19 +54,17 @@ impl NetworkAdmin {
         .await?;
         if let Err(error) = self.handle.wait_for_disk(ItemId::Network(id)).await {
             if is_new {
-                // Roll back. The removal fails harmlessly if a member has joined the network in the meantime.
-                let _ = self.handle.change(move |local| records::remove_network(local, &network)).await?;
+                // Other hosts may keep the network too, so this is no removal for the region.
+                self.handle.change(move |local| local.journal_mut().remove_network(id)).await?;
             }
             return Err(error);
         }
         if change == NetworkChange::default() { Ok(()) } else { self.update(network, change).await }
     }
 
-    /// Removes a network that was created on this host.
+    /// Removes a network without members.
     pub async fn remove(&self, network: IdOrName<NetworkId>) -> Result<(), Error> {
-        let item = ItemId::Network(network.id(&self.handle.region));
-        self.handle.change(move |local| records::remove_network(local, &network)).await??;
-        self.handle.wait_for_disk(item).await.map_err(lost_at_restart)
+        removal::remove(&self.handle, network).await
     }
 
     /// Fails if [`update`](Self::update) would refuse this change.
@@ -95,7 +95,7 @@ async fn expire_removals(handle: Handle) -> Result<(), Error> {
     let mut tick = interval(TICK);
     loop {
         tick.tick().await;
-        handle.change(records::expire_removed_networks).await?;
+        handle.change(removal::expire_removed_networks).await?;
     }
 }
 

@@ -14,7 +14,7 @@ use ipnet::Ipv4Net;
 use node_agent::{AgentState, Findings, Handle};
 use node_api::RuntimeNetworks;
 use node_features::networks::check_network_name;
-use node_features::networks::records::remove_if_unused;
+use node_features::networks::removal::remove_if_unused;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::finding::{Finding, Impact};

@@ -10,7 +10,8 @@ use gossip::record::{MemberState, NetworkRecord};
 use ipnet::Ipv6Net;
 use node_agent::AgentState;
 use node_features::networks::NetworkChange;
-use node_features::networks::records::remove_if_unused;
+use node_features::networks::records::is_ending;
+use node_features::networks::removal::remove_if_unused;
 use node_state::error::Error;
 use node_state::host::allocation;
 use node_state::host::allocation::networks::Networks;
@@ -66,6 +67,9 @@ pub struct NetworkRow {
     /// How the names of new members' interfaces start.
     #[serde(default)]
     pub ifname_prefix: String,
+    /// Whether it was removed. It is listed until its last addresses have cooled down, and all its hosts know of the removal.
+    #[serde(default)]
+    pub removed: bool,
 }
 
 /// The details of a network.
@@ -77,7 +81,7 @@ pub struct NetworkDetail {
     /// The network's IPv6 prefix (ULA).
     #[schemars(with = "schema::Ipv6Net")]
     pub ula: Ipv6Net,
-    /// Whether the network was created on this host. If so, it exists until it is removed here, even if empty.
+    /// Whether the network was created on this host. If so, it exists until it is removed, even if empty.
     pub created_here: bool,
     /// The hosts that keep the network, because nobody has created it, or its creator is gone or lacks a new setting.
     #[serde(default)]
@@ -218,6 +222,7 @@ fn row(state: &AgentState, network: NetworkId, record: &NetworkRecord, members: 
         ipv6: record.ipv6,
         domains: record.domains().map(ToString::to_string).collect(),
         ifname_prefix: record.ifname_prefix().to_owned(),
+        removed: members.is_empty() && is_ending(&state.view, &state.journal, network, record),
     }
 }
 

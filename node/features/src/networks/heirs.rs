@@ -186,7 +186,7 @@ fn apply_removals(local: &mut HostState) {
             local.journal_mut().announce_removals().networks.undo(network);
         } else if kept.is_some() {
             tracing::info!(%network, "another host has removed a network that this one kept");
-            local.journal_mut().stop_keeping(network);
+            local.journal_mut().follow_removal(network);
         }
     }
 }

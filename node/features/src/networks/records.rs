@@ -3,7 +3,7 @@
 use std::iter;
 
 use gossip::View;
-use gossip::id::{HostId, IdOrName, NetworkId, ProcessType};
+use gossip::id::{IdOrName, NetworkId};
 use gossip::record::{MemberState, NetworkRecord, Toggle};
 use ipnet::{IpNet, Ipv4Net};
 use node_state::error::Error;
@@ -12,7 +12,6 @@ use node_state::host::allocation::networks::setting_counter_bound;
 use node_state::host::allocation::{Attempt, Requirements};
 use node_state::host::model::{Entry, Journal};
 use node_state::host::{HostState, limit};
-use node_state::text::{count, some_names};
 
 use super::allocate::{Blocked, Round, allocate};
 use super::capacity;
@@ -75,7 +74,7 @@ fn has_removal(view: &View, journal: &Journal, network: NetworkId) -> bool {
     is_announced || journal.host.removals.networks.get(&network).is_some()
 }
 
-fn is_wanted(view: &View, network: NetworkId) -> bool {
+pub(super) fn is_wanted(view: &View, network: NetworkId) -> bool {
     view.is_in_use(network) || view.hosts.values().any(|host| host.records.keeps(network))
 }
 
@@ -84,91 +83,13 @@ pub(crate) fn is_removed(view: &View, journal: &Journal, network: NetworkId) -> 
     has_removal(view, journal, network) && !is_wanted(view, network)
 }
 
-/// Removes a network without members that was created here, or whose creator is gone.
-pub(super) fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
-    let network = written.id(&local.here.region);
-    limit::check(&local.here, &local.view, network)?;
-    for (id, forward) in local.journal.host.forwards.iter() {
-        if forward.network.id(&local.here.region) == network {
-            return Err(Error::conflict(format!("{written} is used by {id} on this host"))
-                .hint(format!("run `warren {} rm {id}` first", forward.command)));
-        }
-    }
-
-    // A guest that is cut off has no member.
-    for guest in local.journal.host.guests().filter(|guest| !guest.has_expired) {
-        if guest.networks.iter().any(|joined| joined.network.id(&local.here.region) == network) {
-            return Err(used_by_guest(written, &guest.name, &local.here.host));
-        }
-    }
-    for (host, _, record) in local.view.members_in(network) {
-        if record.discovery.guest && record.state != MemberState::Released {
-            return Err(used_by_guest(written, &record.process_type, host));
-        }
-    }
-    let live = local.view.members_in(network).filter(|(.., record)| record.state != MemberState::Released);
-    let members = live.count();
-    if members > 0 {
-        return Err(Error::conflict(format!("{written} has {}", count(members, "member")))
-            .hint(format!("detach them first; `warren ps --all --network {written}` lists them")));
-    }
-
-    let Some(record) = local.resources.ledger.networks.get(network) else {
-        return Err(Error::not_found(format!("network {written} not found"))
-            .hint("`warren networks` lists all networks"));
-    };
-    let creators = other_creators(local, network);
-    if !creators.is_empty() && !local.journal.has_created(network) {
-        let message = format!("{written} was created on {}, not on this host", some_names(&creators));
-        return Err(Error::not_found(message)
-            .hint("run the command there; if that host is gone for good, first run `warren hosts rm`"));
-    }
-
-    // The network disappears when its heirs have fetched the removal, and its last addresses have cooled down.
-    if creators.is_empty() {
-        local.journal_mut().announce_removals().networks.add(network, record.counter);
-    }
-    local.journal_mut().remove_network(network);
-    Ok(())
-}
-
-fn used_by_guest(network: &IdOrName<NetworkId>, name: &ProcessType, host: &HostId) -> Error {
-    Error::conflict(format!("{network} has the guest {name}"))
-        .hint(format!("run `warren guest rm {name}` on {host} first"))
-}
-
-/// Takes a network out of the runtimes of all hosts, unless somebody has created it or it has members.
-pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
-    let record = local.resources.ledger.networks.get(network);
-    let has_only_settings = record.as_ref().is_some_and(|record| record.implicit)
-        && local.view.hosts.values().all(|host| {
-            !host.records.has_created(network)
-                && host.records.members_in(network).all(|(_, member)| member.state == MemberState::Released)
-        });
-    if is_wanted(&local.view, network) && !has_only_settings {
-        return;
-    }
-
-    if has_only_settings {
-        local.journal_mut().stop_keeping(network);
-    }
-    let claim = record.map_or(0, |record| record.counter);
-    local.journal_mut().announce_removals().networks.add(network, claim);
-}
-
-/// Stops publishing removals of networks that are in use again.
-pub(super) fn expire_removed_networks(local: &mut HostState) {
-    let in_use: Vec<NetworkId> =
-        local.journal.removed_networks().filter(|network| local.view.is_in_use(*network)).collect();
-    for network in &in_use {
-        local.journal_mut().drop_removed_network(*network);
-    }
-}
-
-/// The other hosts of the region on which a network was created.
-fn other_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
-    let others = local.view.remaining_hosts().filter(|(id, _)| **id != local.here.host);
-    others.filter(|(_, host)| host.records.has_created(network)).map(|(id, _)| id.clone()).collect()
+/// Like [`is_removed`], but also while a keeper that is down has not learned of the removal yet.
+pub fn is_ending(view: &View, journal: &Journal, network: NetworkId, record: &NetworkRecord) -> bool {
+    let is_listed = journal.host.removals.networks.get(&network) == Some(record.counter);
+    is_removed(view, journal, network)
+        || (is_listed
+            && !has_live_keeper(view, network)
+            && view.members_in(network).all(|(.., member)| member.state == MemberState::Released))
 }
 
 /// The record of a network whose settings this host can change.
@@ -182,7 +103,7 @@ pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Re
 
     let record = local.resources.ledger.networks.get(network);
     let record = record
-        .filter(|_| !is_removed(&local.view, &local.journal, network))
+        .filter(|record| !is_ending(&local.view, &local.journal, network, record))
         .ok_or_else(|| not_found(written))?;
     let obstacle = if local.here.limit.is_set() {
         "is limited"

@@ -33,6 +33,8 @@ pub struct Journal {
     created: BTreeMap<NetworkId, NetworkRecord>,
     /// Networks that were removed through this host, the latest first. This list is not saved to disk.
     removed_networks: Vec<NetworkId>,
+    /// Networks that were created here and removed through another host, the latest first. Not saved to disk either.
+    followed_removals: Vec<NetworkId>,
     /// How often this run of the agent has changed the region's removals.
     removal_changes: u16,
     /// What the journal holds besides members and networks.
@@ -313,6 +315,20 @@ impl Journal {
         self.changed.insert(network);
         self.host.inherited.remove(&network);
         self.created.remove(&network).is_some()
+    }
+
+    /// Stops keeping a network that another host has removed.
+    pub fn follow_removal(&mut self, network: NetworkId) {
+        if self.has_created(network) {
+            self.followed_removals.insert(0, network);
+            self.followed_removals.truncate(super::removals::REMOVALS_MAX);
+        }
+        self.stop_keeping(network);
+    }
+
+    /// Whether a network was created here and removed through another host. True only once for each removal.
+    pub fn take_followed_removal(&mut self, network: NetworkId) -> bool {
+        self.followed_removals.extract_if(.., |removed| *removed == network).count() > 0
     }
 
     /// Whether a network was created on this host, and not only inherited.

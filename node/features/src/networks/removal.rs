@@ -1,0 +1,197 @@
+//! Removes a network through any host. Keepers that are up drop it at once, and the others when they fetch the region's
+//! removals.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use gossip::id::{HostId, IdOrName, NetworkId, ProcessType};
+use gossip::record::MemberState;
+use node_agent::{Handle, HostRequest, lost_at_restart, wait_for_change};
+use node_state::error::Error;
+use node_state::host::model::ItemId;
+use node_state::host::{HostState, limit};
+use node_state::text::{count, some_names};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::records::{is_wanted, not_found};
+
+/// How long a removal waits for another keeper.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Stop keeping this network, or say why it has to stay.
+#[derive(Serialize, Deserialize)]
+pub(super) struct DropNetwork {
+    network: NetworkId,
+    /// The counter of its claim.
+    counter: u64,
+}
+
+impl HostRequest for DropNetwork {
+    const NAME: &'static [&'static str] = &["networks", "drop"];
+    type Response = Result<(), String>;
+}
+
+pub(super) async fn remove(handle: &Handle, written: IdOrName<NetworkId>) -> Result<(), Error> {
+    let network = written.id(&handle.region);
+    let Some(counter) = handle.change(move |local| remove_network(local, &written)).await?? else {
+        return Ok(());
+    };
+    handle.wait_for_disk(ItemId::Network(network)).await.map_err(lost_at_restart)?;
+
+    let view = handle.snapshot().view;
+    let request = DropNetwork { network, counter };
+    let mut answers = Vec::new();
+    for (id, _) in view.hosts_up().filter(|(_, host)| host.records.keeps(network)) {
+        answers.push(ask_keeper(handle, id, &request));
+    }
+    join_all(answers).await.into_iter().collect()
+}
+
+async fn ask_keeper(handle: &Handle, keeper: &HostId, request: &DropNetwork) -> Result<(), Error> {
+    let network = request.network;
+    match handle.ask(keeper, request, KEEPER_TIMEOUT).await {
+        Ok(Ok(())) => {
+            let dropped = wait_for_change(handle, keeper, Instant::now() + KEEPER_TIMEOUT, |state| {
+                state.view.hosts.get(keeper).is_none_or(|host| !host.records.keeps(network))
+            });
+            dropped.await;
+        }
+        Ok(Err(reason)) => {
+            handle
+                .change(move |local| local.journal_mut().announce_removals().networks.undo(network))
+                .await?;
+            return Err(
+                Error::conflict(format!("host {keeper} refuses: {reason}")).hint("run the command there")
+            );
+        }
+        Err(error) => tracing::debug!(%keeper, %network, "a keeper will learn of the removal later: {error}"),
+    }
+    Ok(())
+}
+
+pub(super) async fn answer(handle: Handle, _: HostId, request: DropNetwork) -> Option<Result<(), String>> {
+    let DropNetwork { network, counter } = request;
+    let dropped = handle.change(move |local| {
+        check_unused_here(local, &local.resources.ledger.networks.written(network))
+            .map_err(|error| error.message)?;
+        if local.journal.live().any(|entry| entry.network == network) {
+            return Err("the network has a new member".to_owned());
+        }
+
+        if local.journal.created_networks().get(&network).is_some_and(|record| record.counter == counter) {
+            local.journal_mut().follow_removal(network);
+        }
+        Ok(())
+    });
+    dropped.await.ok()
+}
+
+/// Removes a network without members. Returns the counter of its claim, unless another host has already removed it.
+fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<Option<u64>, Error> {
+    let network = written.id(&local.here.region);
+    limit::check(&local.here, &local.view, network)?;
+    check_unused_here(local, written)?;
+    check_empty(local, written)?;
+
+    // A program may remove a network on each host on which it has created it.
+    let was_created_here = local.journal_mut().take_followed_removal(network);
+    let Some(record) = local.resources.ledger.networks.get(network) else {
+        return if was_created_here { Ok(None) } else { Err(not_found(written)) };
+    };
+
+    let creators = unreached_creators(local, network);
+    if !creators.is_empty() && !local.journal.has_created(network) {
+        let message = format!("{written} was created on {}, not on this host", some_names(&creators));
+        return Err(Error::not_found(message)
+            .hint("run the command there; if that host is gone for good, first run `warren hosts rm`"));
+    }
+
+    // The network disappears when its keepers have dropped it, and its last addresses have cooled down.
+    if creators.is_empty() {
+        local.journal_mut().announce_removals().networks.add(network, record.counter);
+    }
+    local.journal_mut().remove_network(network);
+    Ok(Some(record.counter))
+}
+
+/// Fails if a forward or a guest of this host uses the network.
+fn check_unused_here(local: &HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
+    let network = written.id(&local.here.region);
+    for (id, forward) in local.journal.host.forwards.iter() {
+        if forward.network.id(&local.here.region) == network {
+            return Err(Error::conflict(format!("{written} is used by {id} on this host"))
+                .hint(format!("run `warren {} rm {id}` first", forward.command)));
+        }
+    }
+
+    // A guest that is cut off has no member.
+    for guest in local.journal.host.guests().filter(|guest| !guest.has_expired) {
+        if guest.networks.iter().any(|joined| joined.network.id(&local.here.region) == network) {
+            return Err(used_by_guest(written, &guest.name, &local.here.host));
+        }
+    }
+    Ok(())
+}
+
+fn check_empty(local: &HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
+    let network = written.id(&local.here.region);
+    for (host, _, record) in local.view.members_in(network) {
+        if record.discovery.guest && record.state != MemberState::Released {
+            return Err(used_by_guest(written, &record.process_type, host));
+        }
+    }
+    let live = local.view.members_in(network).filter(|(.., record)| record.state != MemberState::Released);
+    let members = live.count();
+    if members > 0 {
+        return Err(Error::conflict(format!("{written} has {}", count(members, "member")))
+            .hint(format!("detach them first; `warren ps --all --network {written}` lists them")));
+    }
+    Ok(())
+}
+
+fn used_by_guest(network: &IdOrName<NetworkId>, name: &ProcessType, host: &HostId) -> Error {
+    Error::conflict(format!("{network} has the guest {name}"))
+        .hint(format!("run `warren guest rm {name}` on {host} first"))
+}
+
+/// Takes a network out of the runtimes of all hosts, unless somebody has created it or it has members.
+pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
+    let record = local.resources.ledger.networks.get(network);
+    let has_only_settings = record.as_ref().is_some_and(|record| record.implicit)
+        && local.view.hosts.values().all(|host| {
+            !host.records.has_created(network)
+                && host.records.members_in(network).all(|(_, member)| member.state == MemberState::Released)
+        });
+    if is_wanted(&local.view, network) && !has_only_settings {
+        return;
+    }
+
+    if has_only_settings {
+        local.journal_mut().stop_keeping(network);
+    }
+    let claim = record.map_or(0, |record| record.counter);
+    local.journal_mut().announce_removals().networks.add(network, claim);
+}
+
+/// Stops publishing removals of networks that are in use again.
+pub(super) fn expire_removed_networks(local: &mut HostState) {
+    let in_use: Vec<NetworkId> =
+        local.journal.removed_networks().filter(|network| local.view.is_in_use(*network)).collect();
+    for network in &in_use {
+        local.journal_mut().drop_removed_network(*network);
+    }
+}
+
+/// The other creators that would not fetch this host's removal: early releases fetch none, and nobody asks a limited host.
+fn unreached_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
+    let mut creators = Vec::new();
+    for (id, host) in local.view.remaining_hosts().filter(|(id, _)| **id != local.here.host) {
+        if host.records.has_created(network)
+            && (local.here.limit.is_set() || host.records.host.removals.is_none())
+        {
+            creators.push(id.clone());
+        }
+    }
+    creators
+}
