@@ -17,6 +17,7 @@ mod rule;
 mod socket;
 pub(crate) mod tables;
 pub(crate) mod tiebreak;
+pub mod underlay;
 
 use std::collections::BTreeMap;
 use std::io;

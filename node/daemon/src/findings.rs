@@ -13,6 +13,7 @@ use node_state::host::allocation::Ledger;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::conntrack;
 use super::ports::vxlan_rival;
 
 /// How long a test of the VXLAN port is reused. It may create a device, and anyone can start it by reading the metrics.
@@ -25,12 +26,13 @@ pub(super) fn report(
     kernel: Arc<NetlinkKernel>,
 ) {
     report_vxlan_port(findings, config.clone());
-    findings.add(move |_, ledger| {
+    findings.add(move |state, ledger| {
         let mut found = taken_vnis(config.underlay.vxlan_port, ledger);
         if !*engine.responds().borrow() || engine.status().process.is_none() {
             let (what, fix) = ("the engine is not responding", "see `journalctl -u warren -u warren-engine`");
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }
+        found.extend(conntrack::finding(&config, &state.journal));
         found.extend(missing_tiebreak(&config, &kernel));
         found.extend(missing_listen_addresses(&config));
         found.extend(changed_configuration(&config));

@@ -2,6 +2,7 @@
 //!
 //! It never installs anything on a host: that is the job of `warren up`.
 
+mod conntrack;
 pub mod engine;
 mod findings;
 pub mod group;

@@ -35,6 +35,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use super::Environment;
+use super::conntrack;
 use super::engine;
 use super::findings;
 use super::group;
@@ -151,6 +152,7 @@ async fn serve(
     let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
     tasks.spawn(agent.guests.clone().run());
     tasks.spawn(follow_networks);
+    tasks.spawn(conntrack::apply_notrack(config.clone(), agent.findings.slot()));
     if !agent.kernel.uses_kernel_wireguard() {
         tasks.spawn(engine::publish_outages(engine.responds(), agent.handle.clone()));
     }

@@ -70,6 +70,8 @@ async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogAr
         .await;
     let failed = projection::DisplayNames::new(&stored.entries).errors(&report);
     anyhow::ensure!(failed.is_empty(), "cannot remove everything, try again: {}", failed.join("; "));
+    netplumb::nft::underlay::track_again()
+        .map_err(|error| anyhow::anyhow!("cannot remove the nftables table warren-notrack: {error}"))?;
     for file in stored.entries.iter().filter_map(|entry| entry.resolv_conf.as_ref()) {
         node_agent::dns::remove_name_server(file, config.dns.listen);
     }

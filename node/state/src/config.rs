@@ -186,6 +186,8 @@ pub struct Underlay {
     pub last_mtu: Option<u32>,
     /// Whether links may carry what VXLAN cannot.
     pub links: bool,
+    /// Whether VXLAN and gossip bypass connection tracking.
+    pub notrack: bool,
 }
 
 impl Underlay {
@@ -306,6 +308,7 @@ impl Config {
                 mtu: None,
                 last_mtu: None,
                 links: true,
+                notrack: false,
             },
             relay: Relay::default(),
             dns: Dns { forward: false, ..Dns::default() },

@@ -163,6 +163,9 @@ struct UnderlaySection {
     mtu: Option<u32>,
     /// Whether the agent carries packets to hosts that VXLAN cannot reach. Remote hosts need that on all hosts.
     links: bool,
+    /// Whether VXLAN and gossip bypass the host's connection tracking, so that they go on when its table is full. The
+    /// host's firewall must then accept both ports whatever a packet's state.
+    notrack: bool,
 }
 
 impl Default for UnderlaySection {
@@ -173,13 +176,14 @@ impl Default for UnderlaySection {
             vxlan_port: DEFAULT_VXLAN_PORT,
             mtu: None,
             links: true,
+            notrack: false,
         }
     }
 }
 
 impl UnderlaySection {
     fn check(self, address: IpAddr, address_key: Option<&'static str>) -> anyhow::Result<Underlay> {
-        let UnderlaySection { public, vxlan_port, mtu, links, .. } = self;
+        let UnderlaySection { public, vxlan_port, mtu, links, notrack, .. } = self;
         let is_unusable = |address: IpAddr| {
             address.to_canonical() != address
                 || address.is_multicast()
@@ -203,7 +207,7 @@ impl UnderlaySection {
         if let Some(mtu) = mtu.filter(|mtu| !UNDERLAY_MTUS.contains(mtu)) {
             bail!("underlay.mtu is {mtu}: expected {} to {}", UNDERLAY_MTUS.start(), UNDERLAY_MTUS.end());
         }
-        Ok(Underlay { address, address_key, public, vxlan_port, mtu, last_mtu: None, links })
+        Ok(Underlay { address, address_key, public, vxlan_port, mtu, last_mtu: None, links, notrack })
     }
 }
 

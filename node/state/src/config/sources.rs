@@ -25,6 +25,7 @@ pub(super) const KEYS: &[&str] = &[
     "underlay.vxlan_port",
     "underlay.mtu",
     "underlay.links",
+    "underlay.notrack",
     "relay.enabled",
     "relay.addresses",
     "relay.mbit_max",
