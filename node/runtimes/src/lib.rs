@@ -17,6 +17,7 @@ pub mod orchestrators;
 pub mod podman;
 pub mod processes;
 pub mod removal;
+mod shared_bridge;
 mod spelling;
 pub mod watch;
 

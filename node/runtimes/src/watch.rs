@@ -27,6 +27,7 @@ use super::docker::engine::{Container, Engine, RuntimeEvent};
 use super::hints::Caller;
 use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
+use super::shared_bridge::{self, BridgeMembers};
 use backlog::Backlog;
 use member::{NETWORK, current_spec, request};
 use sharing::{LabelSharing, label_hash};
@@ -46,6 +47,7 @@ pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
     let findings = api.agent.findings.slot();
     let mut watcher = Watcher {
         findings,
+        on_bridge: shared_bridge::start(&api.agent.findings, is_docker),
         api,
         runtime,
         socket,
@@ -66,6 +68,7 @@ pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
         };
         tracing::debug!("cannot watch containers: {error}");
         watcher.findings.clear();
+        watcher.on_bridge.send_replace(BridgeMembers::new());
         watcher.api.agent.catalog.local.report(&watcher.socket, Vec::new());
         // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
         // would lose its address.
@@ -109,6 +112,7 @@ struct Watcher {
     route_check: RouteCheck,
     survey: Survey,
     findings: FindingSlot,
+    on_bridge: watch::Sender<BridgeMembers>,
     /// By id.
     failed: BTreeMap<String, Failed>,
     /// The containers that got their stop signal, or have started again, until their members say so.
@@ -176,9 +180,12 @@ impl Watcher {
     }
 
     async fn read_networks(&mut self) -> Result<(), Error> {
-        let networks = self.runtime.engine.networks().await?.into_iter();
-        let ours =
-            networks.filter_map(|network| self.runtime.private_network(&network).map(|of| (network, of)));
+        let networks = self.runtime.engine.networks().await?;
+        self.survey.has_open_bridge = networks.iter().any(shared_bridge::is_open_default);
+
+        let ours = networks
+            .into_iter()
+            .filter_map(|network| self.runtime.private_network(&network).map(|of| (network, of)));
         self.survey.networks = ours.collect();
         self.api.runtime_networks.update_soon();
         Ok(())
@@ -203,6 +210,7 @@ impl Watcher {
             })
         }));
         self.findings.set(findings);
+        self.on_bridge.send_replace(self.survey.on_open_bridge());
         let running = self.survey.containers.values().filter_map(|surveyed| surveyed.running.clone());
         self.api.agent.catalog.local.report(&self.socket, running.collect());
         self.route_check.report(&self.socket, self.survey.bridge_choices());

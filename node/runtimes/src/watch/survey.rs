@@ -15,6 +15,7 @@ use super::member::NETWORK;
 use crate::docker::engine::{Container, EndpointSettings, Network};
 use crate::docker::{labels, options};
 use crate::internal::BridgeChoices;
+use crate::shared_bridge::{BridgeMembers, DEFAULT_BRIDGES};
 
 /// The containers of a runtime, running or not, and its networks that warren drives.
 #[derive(Default)]
@@ -23,6 +24,8 @@ pub(super) struct Survey {
     pub(super) containers: BTreeMap<String, Surveyed>,
     /// Each with its private network.
     pub(super) networks: Vec<(Network, IdOrName<NetworkId>)>,
+    /// Whether the containers on its default bridge reach each other.
+    pub(super) has_open_bridge: bool,
 }
 
 /// A container, as last inspected.
@@ -82,6 +85,18 @@ impl Survey {
                 private_networks > 0 && container.networks().len() > private_networks;
         }
         choices
+    }
+
+    pub(super) fn on_open_bridge(&self) -> BridgeMembers {
+        let mut members = BridgeMembers::new();
+        for Surveyed { container, running, .. } in self.containers.values() {
+            if self.has_open_bridge
+                && DEFAULT_BRIDGES.iter().any(|name| container.networks().contains_key(*name))
+            {
+                members.extend(running.as_ref().map(|running| running.inode));
+            }
+        }
+        members
     }
 
     /// Only Docker refers to a network by its id, and has these options.
