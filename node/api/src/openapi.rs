@@ -1,5 +1,7 @@
 //! The OpenAPI 3.1 description of the API, generated from its routes and types.
 
+mod portable;
+
 use std::fmt;
 
 use aide::axum::ApiRouter;
@@ -13,14 +15,22 @@ use axum::http::StatusCode;
 use node_state::error::{ErrorKind, Problem};
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
-use serde::Serialize;
+use serde::ser::{Error as _, Serialize, Serializer};
 
 use super::{ApiState, problem};
 
 /// An OpenAPI document.
-#[derive(Debug, Serialize, JsonSchema)]
-#[serde(transparent)]
+#[derive(Debug, JsonSchema)]
+#[schemars(transparent)]
 pub struct Description(#[schemars(with = "serde_json::Map<String, serde_json::Value>")] OpenApi);
+
+impl Serialize for Description {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut document = serde_json::to_value(&self.0).map_err(S::Error::custom)?;
+        portable::rewrite(&mut document);
+        document.serialize(to)
+    }
+}
 
 impl fmt::Display for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -62,7 +62,7 @@ impl JsonSchema for Balance {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "type": ["boolean", "string"], "enum": [true, false, "always"] })
+        json_schema!({ "anyOf": [{ "type": "boolean" }, { "type": "string", "pattern": "^always$" }] })
     }
 }
 
