@@ -1,13 +1,14 @@
 //! `warren ps`, `dns ls`, `status` and `events`.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use clap::Args;
 use gossip::id::{AppId, IdOrName, NetworkId};
 use gossip::record::MemberState;
 use node_api::client::Client;
-use node_api::{HostFindings, MemberRow, NameRow, Status};
+use node_api::{HostFindings, MemberRow, NameRow, NetworkClaims, Status};
 use node_state::error::Error;
 use node_state::finding::Severity;
 use node_state::host::projection::{HostReach, Readiness};
@@ -17,6 +18,9 @@ use time::UtcOffset;
 
 use super::network::addresses as addresses_of;
 use super::output::{self, Output};
+
+/// How many networks, and how many findings, `status` shows at a terminal.
+const SHOWN_MAX: usize = 12;
 
 #[derive(Debug, Args)]
 pub struct PsArgs {
@@ -172,7 +176,11 @@ pub fn status(client: &Client, args: &StatusArgs, out: &Output) -> Result<ExitCo
     }
 
     let status: Status = client.get("/v1/status")?;
-    out.one(&status, if status.ready { "ready" } else { "not ready" }, || text(&status));
+    let is_long = status.addresses.len().max(status.findings.len()) > SHOWN_MAX;
+    let is_shortened = is_long && std::io::stdout().is_terminal() && !out.is_wide();
+    let lines = if is_shortened { short_text(&status) } else { text(&status) };
+    out.one(&status, if status.ready { "ready" } else { "not ready" }, || lines);
+
     let bad = args.check && !(status.ready && status.problems.is_empty());
     Ok(if bad { ExitCode::from(7) } else { ExitCode::SUCCESS })
 }
@@ -221,6 +229,34 @@ fn text_of_all(hosts: &[HostFindings]) -> Vec<String> {
 }
 
 fn text(status: &Status) -> Vec<String> {
+    let addresses = status.addresses.iter().map(address_line).collect();
+    [summary(status), addresses, vec![String::new()], to_do(status)].concat()
+}
+
+/// What fits a screen: the most important findings first, and only the fullest networks.
+fn short_text(status: &Status) -> Vec<String> {
+    let mut lines = to_do(status);
+    if status.findings.len() > SHOWN_MAX {
+        lines.truncate(1 + SHOWN_MAX);
+        lines.push(format!(
+            "    and {} more; `warren status -o wide` lists all",
+            status.findings.len() - SHOWN_MAX
+        ));
+    }
+    lines.push(String::new());
+    lines.extend(summary(status));
+
+    let mut networks = Vec::from_iter(&status.addresses);
+    networks.sort_by_key(|claims| (claims.conflicts + claims.ordinal_conflicts == 0, claims.free));
+    lines.extend(networks.iter().copied().take(SHOWN_MAX).map(address_line));
+    if networks.len() > SHOWN_MAX {
+        let others = count(networks.len() - SHOWN_MAX, "other network");
+        lines.push(format!("           and {others}; `warren status -o wide` lists all"));
+    }
+    lines
+}
+
+fn summary(status: &Status) -> Vec<String> {
     let list = |pairs: Vec<String>| if pairs.is_empty() { "none".to_owned() } else { pairs.join(", ") };
     let hosts = list(status.hosts.iter().map(|(standing, n)| format!("{n} {standing}")).collect());
     let claims = status.claims.iter().flat_map(|(resource, states)| {
@@ -253,15 +289,18 @@ fn text(status: &Status) -> Vec<String> {
             (count(engine.interfaces, "interface"), count(engine.listeners, "listener"));
         format!("engine     {process}, {interfaces}{threads}, {listeners}")
     }));
-    let addresses = status.addresses.iter();
-    lines.extend(addresses.map(|claims| {
-        let network = IdOrName::new(claims.network, claims.network_name.clone());
-        format!("addresses  {network}: {}", addresses_of(claims))
-    }));
-    lines.push(String::new());
-    let with_codes = |texts: &[String]| Vec::from_iter(texts.iter().map(|text| status.with_code(text)));
-    lines.extend(next_steps(&with_codes(&status.problems), &with_codes(&status.warnings)));
     lines
+}
+
+fn address_line(claims: &NetworkClaims) -> String {
+    let network = IdOrName::new(claims.network, claims.network_name.clone());
+    format!("addresses  {network}: {}", addresses_of(claims))
+}
+
+fn to_do(status: &Status) -> Vec<String> {
+    let problems = Vec::from_iter(status.problems.iter().map(|text| status.with_code(text)));
+    let warnings = Vec::from_iter(status.warnings.iter().map(|text| status.with_code(text)));
+    next_steps(&problems, &warnings)
 }
 
 fn next_steps(problems: &[String], warnings: &[String]) -> Vec<String> {

@@ -1,5 +1,6 @@
 //! Renders the status page, including its sections on the region and this host. The page loads no other files. Pure.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use gossip::id::HostId;
@@ -19,6 +20,8 @@ const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 /// How many events are shown.
 const EVENTS_MAX: usize = 8;
+/// How many networks, problems and warnings are shown.
+const LISTED_MAX: usize = 12;
 
 /// This host's paths to the others.
 pub(super) struct HostPaths {
@@ -71,8 +74,16 @@ fn to_do(id: &str, title: &str, items: &[String]) -> String {
     if items.is_empty() {
         return String::new();
     }
-    let items: String = items.iter().map(|item| format!("<li>{}", prose(item))).collect();
-    section(id, title, "", &format!("<ol>{items}</ol>"))
+
+    let shown: String = items.iter().take(LISTED_MAX).map(|item| format!("<li>{}", prose(item))).collect();
+    let mut list = format!("<ol>{shown}</ol>");
+    if items.len() > LISTED_MAX {
+        list += &format!(
+            "<p>And {} more: <code>warren status -o wide</code> lists all.</p>",
+            items.len() - LISTED_MAX
+        );
+    }
+    section(id, title, "", &list)
 }
 
 fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
@@ -82,7 +93,22 @@ fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
         *ready += usize::from(member.tone == Tone::Ok);
         *all += 1;
     }
-    let names = status.addresses.iter().map(|of| (network_name(of.network, &of.network_name), of.network));
+
+    // The selected network, those with unready members, and the largest ones.
+    let mut listed = Vec::from_iter(&status.addresses);
+    listed.sort_by_cached_key(|of| {
+        let (ready, all) = counts.get(&of.network).copied().unwrap_or_default();
+        Reverse((scene.is_some_and(|scene| scene.map.network == of.network), all - ready, all))
+    });
+    let search = match listed.len().saturating_sub(LISTED_MAX) {
+        0 => String::new(),
+        others => format!(
+            "<label><small>and {others} more</small> <input id=network placeholder='Name or id, then Enter'></label>"
+        ),
+    };
+
+    let names =
+        listed.iter().take(LISTED_MAX).map(|of| (network_name(of.network, &of.network_name), of.network));
     let links = names.collect::<BTreeMap<_, _>>().into_iter().map(|(name, network)| {
         let members = match counts.get(&network).copied().unwrap_or_default() {
             (ready, all) if ready < all => Tone::Warn.mark(format_args!("{ready} of {all} ready")),
@@ -95,7 +121,7 @@ fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
             escape(&name),
         )
     });
-    format!("<nav aria-label=Networks>{}</nav>", links.collect::<String>())
+    format!("<nav aria-label=Networks>{}{search}</nav>", links.collect::<String>())
 }
 
 /// All hosts, the unhealthy ones first.

@@ -71,6 +71,10 @@ addEventListener('keydown', (event) => {
   event.preventDefault();
   explain(event.target.dataset);
 });
+addEventListener('keydown', ({ target, key }) => {
+  if (target.id !== 'network' || key !== 'Enter' || !target.value.trim()) return;
+  location.search = new URLSearchParams({ network: target.value.trim() });
+});
 addEventListener('input', () => adapt(document));
 $('#close').onclick = () => dialog.close();
 $('#pause').onclick = ({ target }) => {
