@@ -262,6 +262,14 @@ impl Host {
         }
     }
 
+    /// Destroys the namespaces that the agent has created, as a reboot would.
+    pub fn drop_namespaces(&self) {
+        for file in fs::read_dir(self.dir.join("run/netns")).into_iter().flatten().flatten() {
+            Netns::at(file.path()).unmount();
+            fs::remove_file(file.path()).expect("the file is ours");
+        }
+    }
+
     /// Sends SIGTERM and returns the exit code.
     pub fn stop_agent(&self) -> i32 {
         self.signal_agent(Signal::TERM);

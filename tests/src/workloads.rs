@@ -5,4 +5,5 @@ pub mod calls;
 pub mod first_calls;
 pub mod flow;
 pub mod load;
+pub mod neighbours;
 pub mod pulse;

@@ -25,6 +25,7 @@ mod growth;
 mod guests;
 mod install;
 mod instructions;
+mod platform;
 mod region;
 mod report;
 mod runtimes;
@@ -48,7 +49,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 24] = [
+const BENCHES: [&str; 25] = [
     "agent",
     "allocation",
     "attach",
@@ -68,6 +69,7 @@ const BENCHES: [&str; 24] = [
     "install",
     "instructions",
     "paths",
+    "platform",
     "region",
     "runtimes",
     "simulation",
@@ -81,11 +83,12 @@ const PLAIN: [(&str, Measure); 3] = [
     ("simulation", simulation::measure),
 ];
 /// Benchmarks that need the machine's cgroups or users.
-const AS_ROOT: [(&str, Measure); 5] = [
+const AS_ROOT: [(&str, Measure); 6] = [
     ("catalog", catalog::measure),
     ("expose", expose::measure),
     ("guests", guests::measure),
     ("install", install::measure),
+    ("platform", platform::measure),
     ("region", region::measure),
 ];
 /// Benchmarks for the emulated machine of `make bench-kernel`. They run only if they are named.
@@ -106,7 +109,7 @@ fn main() -> ExitCode {
         eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
         return ExitCode::from(2);
     }
-    let parts = [&datapath::PARTS[..], &datapath::paths::PARTS, &growth::PARTS].concat();
+    let parts = [&datapath::PARTS[..], &datapath::paths::PARTS, &growth::PARTS, &platform::PARTS].concat();
     if let Some(part) = env::var("PART").ok().filter(|part| !parts.contains(&part.as_str())) {
         eprintln!("`{part}` is not a part of a benchmark; choose from {}", parts.join(", "));
         return ExitCode::from(2);

@@ -75,6 +75,17 @@ impl StubHosts {
     /// Like [`StubHosts::start`], but the stubs gossip with every host, so the region may have several agents. That suits
     /// only a few stubs.
     pub fn gossiping(lab: &Lab, place: &Host, seed: &Host, size: Size) -> io::Result<StubHosts> {
+        StubHosts::gossiping_in_groups(lab, place, seed, size, GROUP)
+    }
+
+    /// Like [`StubHosts::gossiping`], where only `group` stubs have the same networks.
+    pub fn gossiping_in_groups(
+        lab: &Lab,
+        place: &Host,
+        seed: &Host,
+        size: Size,
+        group: usize,
+    ) -> io::Result<StubHosts> {
         let identities = identities(&lab.dir().join("region"), place, size.hosts - 1)?;
         let seed = SocketAddr::new(seed.address(), GOSSIP_PORT).to_string();
         StubHosts::run(place, async move |vtep| {
@@ -86,7 +97,7 @@ impl StubHosts {
                     eager_push: true,
                     ..config(identity, vtep, number, size)
                 };
-                let records = records(number.into(), &config.identity.host, vtep, size)?;
+                let records = records(number.into(), &config.identity.host, vtep, size, group)?;
                 let wire = Arc::new(Quic::bind(config.listen, config.listen, &config.identity).await?);
                 let (gossip, requests) =
                     JoinAttempt::probe(config, wire).await?.join(records, |_| Ok(())).await?;
@@ -166,7 +177,8 @@ async fn start_all(
         let (subject, rounds) = (subject.clone(), rounds.clone());
         let wire = Arc::new(StubWire { quic, subject, announce: Default::default(), rounds });
         let attempt = JoinAttempt::probe(config, wire.clone()).await?;
-        let (gossip, requests) = attempt.join(records(number.into(), &host, vtep, size)?, |_| Ok(())).await?;
+        let (gossip, requests) =
+            attempt.join(records(number.into(), &host, vtep, size, GROUP)?, |_| Ok(())).await?;
         tokio::spawn(serve_requests(requests, ordinals.clone()));
         instances.push((gossip, wire));
     }
@@ -218,6 +230,10 @@ fn answer(body: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
         return serde_json::to_vec(&json!({ "Ok": null })).ok();
     }
     let request = body.get("allocate")?;
+    if let Some(wanted) = request.get("network") {
+        let record = json!({ "c": 1, "vni": wanted["vni"], "subnet": wanted["subnet"] });
+        return serde_json::to_vec(&json!({ "network": record })).ok();
+    }
     let answer = match request.get("address") {
         Some(wanted) => json!({ "address": wanted["preferred"] }),
         None => request.get("ordinal").map(|_| json!({ "ordinal": numbers.fetch_add(1, Relaxed) }))?,
@@ -225,9 +241,15 @@ fn answer(body: &[u8], numbers: &AtomicU32) -> Option<Vec<u8>> {
     serde_json::to_vec(&answer).ok()
 }
 
-fn records(number: usize, host: &HostId, vtep: SocketAddr, size: Size) -> io::Result<Vec<Record>> {
+fn records(
+    number: usize,
+    host: &HostId,
+    vtep: SocketAddr,
+    size: Size,
+    group: usize,
+) -> io::Result<Vec<Record>> {
     let mut records = Vec::new();
-    for network in (number / GROUP * size.networks..).take(size.networks) {
+    for network in (number / group * size.networks..).take(size.networks) {
         let id: NetworkId = self::network(network).parse().map_err(io::Error::other)?;
         let is_default = size.hosts.min(GROUP) * size.members <= 1000;
         let subnet =
@@ -236,7 +258,7 @@ fn records(number: usize, host: &HostId, vtep: SocketAddr, size: Size) -> io::Re
         let record = NetworkRecord::new(1, vni, subnet);
         records.push(Record::Network(id, record));
         for member in 0..size.members {
-            let place = number % GROUP * size.members + member;
+            let place = number % group * size.members + member;
             let name = format!("{number:04x}{network:04x}{member:08x}").parse().map_err(io::Error::other)?;
             records.push(Record::Member(id, name, self::member(network, place)?));
         }
