@@ -11,6 +11,7 @@ mod guests;
 mod install;
 mod observation;
 mod orchestrators;
+mod platform;
 mod region;
 mod release;
 mod runtimes;

@@ -80,6 +80,18 @@ mod v0_8_0 {
     fn containers_outlast_the_expiry_of_an_old_agent() {
         reach::suffer_a_long_stop(make_victim_old);
     }
+
+    #[test]
+    fn old_hosts_follow_a_takeover_and_changes_from_another_host() {
+        let lab = tests::Lab::new("platform");
+        let hosts = ["a", "b", "c"].map(|name| lab.host(name));
+        hosts[0].install(&Release::V0_8_0.binary());
+        hosts[2].install(&Release::V0_8_0.binary());
+        tests::lab::start(&hosts);
+
+        crate::platform::projects::change_and_remove_elsewhere(&hosts);
+        crate::platform::takeover::deploy_beside_other_hosts(&hosts);
+    }
 }
 
 mod v0_7_0 {

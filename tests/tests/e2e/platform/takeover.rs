@@ -1,0 +1,117 @@
+//! A new container takes an ordinal over.
+
+use std::net::IpAddr;
+
+use serde_json::json;
+use tests::clients::dns::Poll;
+use tests::{Container, Host, Lab, eventually, seconds, want};
+
+use super::{call, read};
+
+const FIRST: &str = "1.web.api.shop.internal";
+
+struct Release {
+    container: Container,
+    address: IpAddr,
+}
+
+fn deploy(host: &Host, name: &str) -> Release {
+    let container = host.container(name);
+    let attached = container.attach("shop", "api", &["--ordinal", "1", "--takeover"]).json();
+    assert_eq!(attached["ordinal"], 1);
+    Release { container, address: attached["address"].as_str().unwrap().parse().unwrap() }
+}
+
+#[track_caller]
+fn wait_for(client: &Container, name: &str, releases: &[&Release]) {
+    let mut expected = Vec::from_iter(releases.iter().map(|release| release.address));
+    expected.sort();
+    eventually(seconds(15), &format!("{name} is {expected:?}"), || {
+        let found = client.addresses(name);
+        want(found == expected, found)
+    });
+}
+
+#[track_caller]
+fn assert_always_one_address(poll: Poll) {
+    let replies = poll.stop();
+    assert!(!replies.is_empty());
+    for reply in replies {
+        assert_eq!(reply.as_ref().map(|reply| reply.addresses.len()), Ok(1), "{reply:?}");
+    }
+}
+
+/// nomad#4264
+#[test]
+fn the_number_follows_deploys_and_rollbacks_and_no_lookup_fails() {
+    let lab = Lab::new("takeover");
+    let hosts = lab.region(&["a", "b", "c"]);
+    let client = hosts[2].container("client");
+    client.join("shop", "client", "web");
+    let old = deploy(&hosts[0], "old");
+    wait_for(&client, FIRST, &[&old]);
+    let poll = Poll::start(client.netns(), FIRST);
+
+    let plain = hosts[1].container("plain");
+    plain.attach("shop", "api", &["--ordinal", "1"]).refused(6, &["ordinal 1 of web is held"]);
+    let without_ordinal = json!({ "takeover": true, "netns": { "path": plain.netns().path() } });
+    call(&hosts[1], "PUT /v1/networks/shop/members/plain", without_ordinal, 400);
+
+    deploy(&hosts[1], "failed").container.detach("shop").ok();
+    let new = deploy(&hosts[1], "new");
+    hosts[1].stop_agent();
+    hosts[1].restart_agent();
+    wait_for(&client, "api", &[&old, &new]);
+    assert_eq!(client.addresses(FIRST), [old.address]);
+    assert!(hosts[1].warren(&["ps"]).stdout.contains("successor"));
+    for host in &hosts {
+        assert_eq!(read(host, "/v1/status")["claims"]["ordinal"]["conflict"], 0);
+        assert!(host.members().iter().all(|member| member["conflict"] == false));
+    }
+
+    hosts[0].warren(&["drain", "old"]).ok();
+    assert_eq!(client.addresses(FIRST), [new.address], "the drain has waited for all hosts");
+    hosts[0].warren(&["drain", "--off", "old"]).ok();
+    assert_eq!(client.addresses(FIRST), [old.address]);
+    old.container.detach("shop").ok();
+    wait_for(&client, FIRST, &[&new]);
+
+    let next = deploy(&hosts[1], "next");
+    new.container.destroy();
+    wait_for(&client, FIRST, &[&next]);
+    assert_always_one_address(poll);
+}
+
+/// classicswarm#2133
+#[test]
+fn the_number_moves_when_its_host_dies() {
+    let lab = Lab::new("takeover");
+    let hosts = lab.region(&["a", "b", "c"]);
+    let client = hosts[2].container("client");
+    client.join("shop", "client", "web");
+    let old = deploy(&hosts[0], "old");
+    wait_for(&client, FIRST, &[&old]);
+    let new = deploy(&hosts[1], "new");
+    wait_for(&client, "api", &[&old, &new]);
+
+    let poll = Poll::start(client.netns(), FIRST);
+    hosts[0].die();
+    wait_for(&client, FIRST, &[&new]);
+    assert_always_one_address(poll);
+}
+
+/// The first and the last host may run an earlier release.
+pub fn deploy_beside_other_hosts(hosts: &[Host]) {
+    let client = hosts[2].container("client");
+    client.join("shop", "client", "web");
+    let container = hosts[0].container("old");
+    let old = Release { address: container.join("shop", "api", "web").address.into(), container };
+    wait_for(&client, FIRST, &[&old]);
+
+    let poll = Poll::start(client.netns(), FIRST);
+    let new = deploy(&hosts[1], "new");
+    wait_for(&client, "api", &[&old, &new]);
+    old.container.detach("shop").ok();
+    wait_for(&client, FIRST, &[&new]);
+    assert_always_one_address(poll);
+}
