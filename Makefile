@@ -25,7 +25,7 @@ PREFIX ?= /usr/local
 # On Debian, only root has these, and nft is there.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist dist-check lab-dist e2e-release clean deps
+.PHONY: help demo test test-all check workflows-check fmt unit e2e differential e2e-newest-docker e2e-podman-network e2e-orchestrators e2e-stack stack-differential e2e-server e2e-stock server-life year e2e-slow share e2e-kernel e2e-arm64 upgrade-check upgrade-check-first release chaos api-client map-check clients monitoring bench bench-kernel sim sim-slow fuzz docs reference install uninstall install-check deb deb-check static static-check dist dist-check lab-dist e2e-release clean deps
 
 FIRST_TARGETS := demo install uninstall test check e2e sim docs
 # Prints the help of the targets that grep selects with the options $1.
@@ -168,6 +168,16 @@ chaos: ## break agents, engines and paths while 20 connections are open: make ch
 clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dnsviz
 	@.ci/deps clients
 	$(CARGO) test --workspace --test e2e -- ::clients:: --include-ignored
+
+api-client: export PATH := $(CURDIR)/target/python/bin:$(PATH)
+api-client: ## validate the API's description, and test a Python client that is generated from it
+	@.ci/deps test
+	@python3 -c 'import ensurepip' 2>/dev/null || .ci/install python3-venv
+	[ -x target/python/bin/pip ] || python3 -m venv target/python
+	target/python/bin/pip install -q openapi-python-client==0.29.1 openapi-spec-validator==0.9.0
+	target/python/bin/ruff check --no-cache tests/tests/e2e/platform
+	$(BUILD) --bin warren
+	$(CARGO) test --workspace --test e2e -- platform::client:: --ignored
 
 map-check: ## compare the traffic map with nginx and ApacheBench in Docker containers
 	@.ci/deps test

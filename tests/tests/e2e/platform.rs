@@ -1,5 +1,6 @@
 //! Many tenants on the same hosts, driven by a scheduler. `make bench ONLY=platform` has the costs.
 
+mod client;
 mod guide;
 mod neighbours;
 pub mod projects;
