@@ -71,7 +71,7 @@ enum NetworkCommand {
         /// The private network, by name or id
         network: IdOrName<NetworkId>,
     },
-    /// Update a network on all of its hosts; this host must have created or inherited it, or have members in it
+    /// Update a network on all of its hosts; it then stays until it is removed
     #[command(visible_alias = "set", group = clap::ArgGroup::new("settings").required(true).multiple(true))]
     Update {
         /// The private network, by name or id
@@ -105,7 +105,7 @@ enum NetworkCommand {
         #[arg(long, value_name = "PREFIX", group = "settings")]
         ifname_prefix: Option<IfnamePrefix>,
     },
-    /// Remove a network without members that was created on this host, or on one that is gone
+    /// Remove a network without members, whichever hosts have created it
     Rm {
         /// The private network, by name or id
         network: IdOrName<NetworkId>,
@@ -271,13 +271,15 @@ fn text(network: &IdOrName<NetworkId>, detail: &NetworkDetail) -> Vec<String> {
     let NetworkDetail { row, ula, claims, .. } = detail;
     let by_host = detail.members_by_host.iter().map(|(host, members)| format!("{members} on {host}"));
     let by_host: Vec<String> = by_host.collect();
-    let created = if detail.created_here {
+    let created = if row.removed {
+        "and removed; it ends when its addresses have cooled down".to_owned()
+    } else if detail.created_here {
         "on this host; it exists until `warren network rm`".to_owned()
     } else if detail.heirs.is_empty() {
         "by its containers, or on another host".to_owned()
     } else {
         format!(
-            "on a host that is gone or down; kept by {} until `warren network rm`",
+            "by its containers, or on a host that is gone or down; kept by {} until `warren network rm`",
             some_names(&detail.heirs)
         )
     };
