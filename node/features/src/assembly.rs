@@ -1,5 +1,7 @@
 //! Starts an agent: restores the state of the previous run, and starts the event loop and the features.
 
+#[cfg(test)]
+mod capacity_tests;
 mod features;
 #[cfg(test)]
 mod finding_tests;
