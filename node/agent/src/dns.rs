@@ -382,7 +382,10 @@ impl DnsService {
             self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));
         let mut wanted: BTreeMap<u64, (Visible, &Entry)> = BTreeMap::new();
         for (cookie, entry) in inside.map(|e| (e.netns.cookie, e)).chain(expected) {
-            wanted.entry(cookie).or_insert_with(|| (Visible::of(entry, self), entry)).0.add(entry, self);
+            match wanted.get_mut(&cookie) {
+                Some((visible, _)) => visible.add(entry, self),
+                None => _ = wanted.insert(cookie, (Visible::of(entry, self), entry)),
+            }
         }
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
         self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
@@ -410,10 +413,15 @@ impl DnsService {
                 }
                 continue;
             }
-            let scope = self.scope(&visible);
-            if let Some(container) = self.containers.get_mut(&cookie)
-                && (is_first_view || container.visible != visible || !visible.networks.is_disjoint(changed))
+            if !is_first_view
+                && self.containers[&cookie].visible == visible
+                && visible.networks.is_disjoint(changed)
             {
+                continue;
+            }
+
+            let scope = self.scope(&visible);
+            if let Some(container) = self.containers.get_mut(&cookie) {
                 container.visible = visible;
                 container.scope.send_replace(Arc::new(scope));
             }

@@ -78,7 +78,8 @@ pub(super) async fn reconcile<K: Kernel>(
             continue;
         }
         let started = Instant::now();
-        if matches!(trigger, Trigger::Audit) {
+        let is_audit = matches!(trigger, Trigger::Audit);
+        if is_audit {
             audit = AuditTimes { next: started + AUDIT_PERIOD, spent: audit.spent.or(Some(Duration::ZERO)) };
         }
         let is_interrupted = || targets.has_changed().unwrap_or(true);
@@ -110,8 +111,9 @@ pub(super) async fn reconcile<K: Kernel>(
             (Some(Instant::now() + backoff), (backoff * 2).min(BACKOFF.1))
         };
         status.send_replace(Arc::new(reported));
-        // A check may have found a namespace replaced, and a retry may have created one.
-        if !is_complete || is_retry || watched != target.owned {
+        // A repair or a retry may have replaced a namespace, and so may another program.
+        let has_repaired = !is_complete && !report.results.is_empty();
+        if is_audit || has_repaired || is_retry || watched != target.owned {
             watched = target.owned;
             reconciler.kernel().watch(&watched).await;
         }

@@ -1,5 +1,7 @@
 //! Metrics of the agent's state, sampled at each scrape.
 
+use std::collections::BTreeMap;
+
 use gossip::record::MemberState;
 use netplumb::engine::EngineStatus;
 use netplumb::kernel::Traffic;
@@ -38,10 +40,14 @@ fn members(samples: &mut Samples, state: &AgentState, ledger: &Ledger) {
     for (kind, state, count) in status::claims(ledger) {
         samples.add("claims", &[("kind", kind), ("state", state)], count as f64);
     }
-    for network in state.journal.networks() {
+
+    let mut ready = BTreeMap::from_iter(state.journal.networks().into_iter().map(|network| (network, 0_u32)));
+    for entry in state.journal.live().filter(|entry| entry.state == MemberState::Ready) {
+        *ready.entry(entry.network).or_default() += 1;
+    }
+    for (network, count) in ready {
         let label = network.to_string();
-        let live = state.journal.live().filter(|e| e.network == network && e.state == MemberState::Ready);
-        samples.add("members", &[("network", &label)], live.count() as f64);
+        samples.add("members", &[("network", &label)], count.into());
         let Some(record) = ledger.networks.get(network) else { continue };
         let claims = NetworkClaims::of(ledger, network, &record);
         for (state, count) in [

@@ -75,7 +75,10 @@ impl Zones {
         zones.retain(|network, _| own.contains(network));
         self.builders.retain(|network, _| own.contains(network));
         let mut changed = BTreeSet::new();
-        for network in own {
+        for network in own.iter().copied() {
+            if is_same(&network) && self.builders.contains_key(&network) {
+                continue;
+            }
             if let Some(zone) = self.update_zone(network, view, ledger, journal, changes.get(&network)) {
                 zones.insert(network, Arc::new(zone));
                 changed.insert(network);

@@ -149,8 +149,8 @@ impl ObservedNetwork {
             return;
         }
         tally.set_view(&state.view);
-        let entries: Vec<Entry> =
-            state.journal.live().filter(|entry| tally.has_member(&entry.member)).cloned().collect();
+        let entries = tally.members().filter_map(|member| state.journal.get(member));
+        let entries = Vec::from_iter(entries.filter(|entry| entry.state != MemberState::Released).cloned());
         let directory = tally.directory.clone();
         drop(tally);
         let reuse = SOCKET_REUSE_MAX.min(SOCKET_REUSE * state.journal.live().count() as u32);

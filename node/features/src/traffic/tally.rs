@@ -121,6 +121,10 @@ impl Tally {
         }
     }
 
+    pub fn members(&self) -> impl Iterator<Item = &MemberId> {
+        self.members.keys()
+    }
+
     pub fn has_member(&self, member: &MemberId) -> bool {
         self.members.contains_key(member)
     }

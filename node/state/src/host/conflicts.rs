@@ -8,7 +8,7 @@ use gossip::record::{MemberState, NetworkRecord};
 
 use super::HostState;
 use super::allocation::allocator::{AddressRequirement, OrdinalRequirement};
-use super::allocation::{Claim, MemberKey, Requirements};
+use super::allocation::{ChangedNetworks, Claim, MemberKey, Requirements};
 use super::event::EventKind;
 use super::model::Entry;
 
@@ -17,6 +17,8 @@ use super::model::Entry;
 pub struct Conflicts {
     /// Members that need a new address or ordinal.
     pub losers: BTreeSet<MemberId>,
+    /// Whether the last update has looked for them.
+    are_losers_current: bool,
     /// Hosts with late claims.
     pub rejected: BTreeMap<HostId, String>,
     /// Members whose chosen ordinal belongs to another member.
@@ -25,14 +27,15 @@ pub struct Conflicts {
 
 impl HostState {
     /// Applies the winning network record to members and created networks. Returns whether anything changed.
-    pub(super) fn apply_network_changes(&mut self) -> bool {
+    pub(super) fn apply_network_changes(&mut self, changed: &ChangedNetworks) -> bool {
         let winner = |network: NetworkId, old: &NetworkRecord| {
+            changed.get(&network)?;
             self.resources.ledger.networks.get(network).filter(|record| record != old)
         };
-        let outdated = |e: &Entry| Some((e.clone(), winner(e.network, &e.claim)?));
+        let outdated = |e: &Entry| winner(e.network, &e.claim).map(|new| (e.clone(), new));
         let members: Vec<(Entry, NetworkRecord)> = self.journal.live().filter_map(outdated).collect();
         let outdated = |(network, old): (&NetworkId, &NetworkRecord)| {
-            Some((*network, (old.clone(), winner(*network, old)?)))
+            winner(*network, old).map(|new| (*network, (old.clone(), new)))
         };
         let created: BTreeMap<NetworkId, _> =
             self.journal.created_networks().iter().filter_map(outdated).collect();
@@ -125,12 +128,18 @@ impl HostState {
     }
 
     /// Finds the conflicts in the current view, and reports the new ones.
-    pub(super) fn find_conflicts(&mut self) {
+    pub(super) fn find_conflicts(&mut self, changed: &ChangedNetworks) {
         if self.is_joined() {
             self.report_lost_ordinals();
-            let losers = self.journal.live().filter(|e| self.lost_resources(e).is_some());
+            let losers = self.journal.live().filter(|entry| {
+                match self.conflicts.are_losers_current && changed.get(&entry.network).is_none() {
+                    true => self.conflicts.losers.contains(&entry.member),
+                    false => self.lost_resources(entry).is_some(),
+                }
+            });
             self.conflicts.losers = losers.map(|e| e.member.clone()).collect();
         }
+        self.conflicts.are_losers_current = self.is_joined();
         self.report_rejected_claims();
     }
 

@@ -133,7 +133,7 @@ impl DesiredKernel {
             self.state.networks.values().any(|network| network.tables.awaits_rules != sources.awaits_rules);
         let changed = if has_turned { &ChangedNetworks::all() } else { changed };
         let mut own: BTreeMap<NetworkId, Vec<&Entry>> = BTreeMap::new();
-        for entry in sources.journal.active() {
+        for entry in sources.journal.active().filter(|entry| changed.get(&entry.network).is_some()) {
             own.entry(entry.network).or_default().push(entry);
         }
         let known = self.state.networks.keys().filter_map(|network| network.parse().ok());

@@ -76,11 +76,11 @@ impl HostState {
             changed = ChangedNetworks::all();
         }
         self.update_view(&mut changed);
-        if self.defend_claims() | self.apply_network_changes() | self.update_ipv6_addresses() {
+        if self.defend_claims() | self.apply_network_changes(&changed) | self.update_ipv6_addresses() {
             self.update_view(&mut changed);
         }
         self.update_kernel(&changed);
-        self.find_conflicts();
+        self.find_conflicts(&changed);
         self.is_outdated = false;
         changed
     }
