@@ -32,6 +32,7 @@ pub use records::liveness::{Liveness, Timings};
 pub use records::view::{KnownHost, View};
 pub use records::{liveness, port, record, stand_in, view};
 pub use replication::own::Change;
+pub use replication::replica::DIGEST_HEADER;
 pub use replication::replica::is_panic_contained;
 pub use transport::counters::Counters;
 pub use transport::wire::{Rejection, RequestError, Wire};

@@ -17,6 +17,7 @@ use chitchat::{ChitchatConfig, ChitchatHandle, FailureDetectorConfig, ProtocolVe
 use crate::config::Config;
 use crate::records::owner::Owner;
 use crate::transport::wire::Wire;
+pub use envelope::HEADER as DIGEST_HEADER;
 pub(crate) use rounds::{Repair, Rounds};
 use socket::WireTransport;
 pub use socket::is_panic_contained;

@@ -36,7 +36,10 @@ pub(super) async fn apply_notrack(config: Arc<Config>, findings: FindingSlot) {
     let mut tick = interval(REPAIR_INTERVAL);
     loop {
         tick.tick().await;
-        let Ok(result) = spawn_blocking(move || underlay::untrack(ports)).await else { return };
+        let Ok(result) = spawn_blocking(move || underlay::untrack(ports, &gossip::DIGEST_HEADER)).await
+        else {
+            return;
+        };
         findings.set(result.err().map(|error| {
             let what =
                 format!("`underlay.notrack` has no effect, because the kernel refuses its rules: {error}");

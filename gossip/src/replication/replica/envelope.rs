@@ -15,7 +15,7 @@ use crate::records::owner::Owner;
 use crate::transport::compression::{compressed, decompressed};
 
 /// chitchat's magic number, followed by the protocol version that supports compressed digests.
-const HEADER: [u8; 3] = [0x53, 0xb0, 1];
+pub const HEADER: [u8; 3] = [0x53, 0xb0, 1];
 /// Maximum size of an uncompressed digest or delta. A digest of 3,600 hosts, the most that fit into a message, takes
 /// 200 kB, and a full delta about 600 kB.
 const UNPACKED_BYTES_MAX: usize = 4 * 1024 * 1024;

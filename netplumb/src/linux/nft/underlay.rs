@@ -14,13 +14,14 @@ use super::messages::delete_table;
 use super::protocol::UDP;
 use super::rule::{
     DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NFPROTO_IPV4, NFPROTO_IPV6, Rule,
-    SOURCE_PORT, TRANSPORT_HEADER, base_chain, compare, load,
+    SOURCE_PORT, TRANSPORT_HEADER, base_chain, compare, load, padded_name,
 };
 use super::socket::{BatchEnd, NFGENMSG_BYTES, NftSocket};
 use super::tables::expressions::meta_is;
 use crate::linux::dump::{dump, nested};
 
 const TABLE: &str = "warren-notrack";
+const UDP_PAYLOAD: u32 = 8;
 /// The paths to a flow's two source addresses, from include/uapi/linux/netfilter/nfnetlink_conntrack.h. With NAT in either
 /// direction, one of them is the container's.
 const SOURCES: [[u16; 3]; 2] = [[1, 1, 1], [2, 1, 1]];
@@ -38,11 +39,15 @@ pub struct UnderlayPorts {
     pub gossip: u16,
 }
 
-/// Installs or repairs the table.
-pub fn untrack(ports: UnderlayPorts) -> io::Result<()> {
+/// Installs or repairs the table. Gossip also passes its digests over loopback, on random ports; they begin with `digest_header`.
+pub fn untrack(ports: UnderlayPorts, digest_header: &[u8]) -> io::Result<()> {
     let inbound = [ports.vxlan, ports.gossip]
-        .map(|port| [to_host(ports.address), notrack(DESTINATION_PORT, port)].concat());
-    let outbound = vec![notrack(DESTINATION_PORT, ports.vxlan), notrack(SOURCE_PORT, ports.gossip)];
+        .map(|port| [to_host(ports.address), notrack(DESTINATION_PORT, &port.to_be_bytes())].concat());
+    let outbound = vec![
+        notrack(DESTINATION_PORT, &ports.vxlan.to_be_bytes()),
+        notrack(SOURCE_PORT, &ports.gossip.to_be_bytes()),
+        [meta_is(MetaKey::Oifname, padded_name("lo")), notrack(UDP_PAYLOAD, digest_header)].concat(),
+    ];
     let chains = vec![
         NamedChain {
             name: "inbound".to_owned(),
@@ -85,10 +90,11 @@ fn to_host(address: IpAddr) -> Rule {
     rule
 }
 
-fn notrack(port_offset: u32, port: u16) -> Rule {
+/// A rule for the UDP packets that have these bytes at an offset.
+fn notrack(offset: u32, bytes: &[u8]) -> Rule {
     let mut rule = meta_is(MetaKey::L4Proto, vec![UDP]);
-    rule.push(load(TRANSPORT_HEADER, port_offset, 2));
-    rule.push(compare(Operator::Equal, port.to_be_bytes().into()));
+    rule.push(load(TRANSPORT_HEADER, offset, bytes.len()));
+    rule.push(compare(Operator::Equal, bytes.to_vec()));
     rule.push(vec![ExpressionAttribute::Name("notrack".to_owned())]);
     rule
 }

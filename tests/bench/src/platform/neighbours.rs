@@ -73,9 +73,15 @@ pub fn measure(scene: &mut PlatformScene) -> io::Result<Vec<Row>> {
     );
     if host.shell(&check).code == 0 {
         host.stop_agent();
-        host.set("underlay.notrack", "true").restart_agent();
+        host.set("underlay.notrack", "true").start_agent();
+        // The full table also keeps us from the agent's TCP listener.
+        eventually(seconds(60), "the agent is ready", || {
+            call(host, "GET", "/readyz", &json!({})).map_err(|error| error.to_string())
+        });
         quiet.beside("a full conntrack table, with notrack", &address, &connections)?;
     }
+
+    host.netns().run("nft delete table inet firewall");
     Ok(quiet.rows)
 }
 

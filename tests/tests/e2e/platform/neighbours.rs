@@ -82,24 +82,22 @@ fn with_notrack_private_traffic_needs_no_conntrack_entry() {
 
         // A full table treats packets like this.
         for hook in ["input", "output"] {
-            let rule = "udp dport { 4789, 7946 } ct state != untracked drop";
+            let rule = "meta l4proto udp ct state != untracked drop";
             hosts[0].shell(&format!("nft 'table inet full {{ chain {hook} {{ type filter hook {hook} priority 0; {rule}; }}; }}'")).ok();
         }
         assert!(!client.ping(server.address, 56));
 
         hosts[0].stop_agent();
         hosts[0].set("underlay.notrack", "true").restart_agent();
-        hosts[0].wait_hosts(2);
         hosts[0].netns().run("nft delete table inet warren-notrack");
         wait_for_table(&hosts[0], true);
         eventually(seconds(30), "packets pass", || want(client.ping(server.address, 56), ()));
+        hosts[1].wait_hosts(2);
 
         hosts[0].stop_agent();
         wait_for_table(&hosts[0], true);
         if hosts[0].address().is_ipv4() {
-            hosts[0]
-                .shell(&format!("warren reset --yes --config {}", hosts[0].write_config().display()))
-                .ok();
+            hosts[0].shell(&format!("warren reset --config {}", hosts[0].write_config().display())).ok();
         } else {
             hosts[0].unset();
             hosts[0].start_agent();
