@@ -9,6 +9,7 @@ mod heirs;
 pub mod records;
 pub mod removal;
 pub mod subnets;
+mod usage;
 
 use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;

@@ -45,9 +45,9 @@ pub struct NetworkRecord {
     /// How the names of new members' interfaces start. `None` means `wg`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname_prefix: Option<Setting<IfnamePrefix>>,
-    /// Whether a host has begun to keep the network for its settings, although nobody had created it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub implicit: bool,
+    /// False once a host keeps the network only for its settings, and true if somebody creates it after that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<bool>,
     /// Set by a host that publishes the network even without members. Unlike the other fields, it differs between hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeper: Option<Keeper>,
@@ -83,7 +83,7 @@ impl NetworkRecord {
             internal: None,
             domains: None,
             ifname_prefix: None,
-            implicit: false,
+            created: None,
             keeper: None,
             unknown,
         }
@@ -152,6 +152,16 @@ impl NetworkRecord {
             *counter = 0;
         }
         self
+    }
+
+    /// Whether each of its settings is at least as new as that of another record.
+    pub fn has_settings_of(&self, other: &NetworkRecord) -> bool {
+        self.forwarding >= other.forwarding
+            && self.requests >= other.requests
+            && self.balance >= other.balance
+            && self.internal >= other.internal
+            && self.domains >= other.domains
+            && self.ifname_prefix >= other.ifname_prefix
     }
 
     /// The counter of the latest setting; 0 if there is none.

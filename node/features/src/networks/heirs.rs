@@ -17,6 +17,7 @@ use node_state::host::allocation::networks::Networks;
 use tokio::time::Instant;
 
 use super::capacity::can_inherit;
+use super::usage::check_unused_here;
 
 /// How long each host waits for the one before it, which may not know the network.
 const TURN: Duration = Duration::from_secs(3);
@@ -129,6 +130,18 @@ pub(super) fn has_live_keeper(view: &View, network: NetworkId) -> bool {
     view.hosts_up().any(|(_, host)| !host.is_limited() && host.records.keeps(network))
 }
 
+/// Whether any host keeps a network.
+pub(super) fn has_keeper(view: &View, network: NetworkId) -> bool {
+    view.hosts.values().any(|host| !host.is_limited() && host.records.keeps(network))
+}
+
+/// Keeps a network that has settings and no keeper. They would end with its last member.
+pub(super) fn keep_settings(local: &mut HostState, network: NetworkId, record: NetworkRecord) {
+    if record.settings_counter() > 0 && !has_keeper(&local.view, network) {
+        inherit(local, network, NetworkRecord { created: record.created.or(Some(false)), ..record });
+    }
+}
+
 /// The hosts that inherit before this one. They go by name, and ephemeral ones last.
 fn earlier_heirs(local: &HostState) -> Vec<HostId> {
     let able = local
@@ -155,13 +168,13 @@ pub(super) fn inherit(local: &mut HostState, network: NetworkId, record: Network
 /// Leaves each inherited network to its creator, or to an heir with a lower name, once that host has its latest settings.
 fn hand_back(local: &mut HostState) {
     for network in local.journal.host.inherited.clone() {
-        let latest = local.journal.created_networks().get(&network).map(NetworkRecord::settings_counter);
+        let latest = local.journal.created_networks().get(&network);
         let mut others =
             local.live_hosts().filter(|(_, host)| host.liveness == Liveness::Alive && !host.is_limited());
         let has_better_keeper = others.any(|(id, host)| {
             let is_better =
                 host.records.has_created(network) || (*id < local.here.host && host.records.keeps(network));
-            is_better && host.records.networks.get(&network).map(NetworkRecord::settings_counter) >= latest
+            is_better && latest.is_none_or(|latest| host.records.networks[&network].has_settings_of(latest))
         });
         drop(others);
 
@@ -182,8 +195,16 @@ fn apply_removals(local: &mut HostState) {
         let is_used =
             members.any(|entry| entry.state != MemberState::Released || entry.claim.counter != removed);
 
-        if is_used || kept.is_some_and(|record| record.counter != removed) {
+        let is_needed = journal.has_created(network) && check_unused_here(local, &network.into()).is_err();
+
+        if is_used || is_needed || kept.is_some_and(|record| record.counter != removed) {
             local.journal_mut().announce_removals().networks.undo(network);
+            // The removal has crossed an attach, and its keepers may have let go.
+            if let Some(record) =
+                local.resources.ledger.networks.get(network).filter(|record| record.counter == removed)
+            {
+                keep_settings(local, network, record);
+            }
         } else if kept.is_some() {
             tracing::info!(%network, "another host has removed a network that this one kept");
             local.journal_mut().follow_removal(network);
@@ -199,7 +220,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::assembly::fixtures::{agent, kernel};
+    use crate::assembly::fixtures::{address, agent, kernel};
     use crate::networks::NetworkChange;
 
     #[test]
@@ -210,6 +231,33 @@ mod tests {
 
         assert_eq!(orphan.turn_after(&earlier[..1]), orphan.since);
         assert_eq!(orphan.turn_after(&earlier), orphan.since + TURN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_heir_keeps_its_setting_although_the_creator_has_a_later_one() {
+        let wires = MemoryNetwork::new();
+        let creator = agent(&wires, 1, &kernel(1), MemoryStore::default(), gossip::unix_ns).await;
+        let heir = agent(&wires, 2, &kernel(2), MemoryStore::default(), gossip::unix_ns).await;
+        creator.networks.create(pn().into(), None, false, NetworkChange::default()).await.unwrap();
+        sleep(TICK * 10).await;
+
+        wires.cut(address(2), address(1));
+        heir.networks
+            .update(pn().into(), NetworkChange { internal: Some(true), ..NetworkChange::default() })
+            .await
+            .unwrap();
+        creator
+            .networks
+            .update(pn().into(), NetworkChange { requests: Some(true), ..NetworkChange::default() })
+            .await
+            .unwrap();
+        sleep(TICK * 2).await;
+        wires.heal();
+        sleep(TICK * 20).await;
+
+        let record = creator.handle.snapshot().networks.get(pn()).unwrap();
+        assert!(record.is_internal() && record.observes_requests(), "{record:?}");
+        assert!(heir.handle.snapshot().journal.created_networks().is_empty());
     }
 
     /// In a gap, an attach would create the network again, without its settings.

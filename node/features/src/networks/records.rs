@@ -16,7 +16,7 @@ use node_state::host::{HostState, limit};
 use super::allocate::{Blocked, Round, allocate};
 use super::capacity;
 use super::change::NetworkChange;
-use super::heirs::{has_live_keeper, inherit};
+use super::heirs::{has_keeper, has_live_keeper, inherit, keep_settings};
 use super::subnets::{self, nets_of_hosts};
 
 /// One round of creating a network. If the network already exists with the same subnet, it is reused, and `ipv6`
@@ -45,6 +45,7 @@ pub(super) fn create_network(
     };
     let mut record = with_name(allocate(local, &requirements, attempt)?.network, &written);
     record.ipv6 |= ipv6;
+    record.created = record.created.and(Some(true));
     // No host may see a new internal network without this setting, not even for a moment.
     if change.internal == Some(true) && local.resources.ledger.networks.get(network).is_none() {
         record.internal =
@@ -150,6 +151,7 @@ pub(super) fn update_network(
         record.internal = Some(Toggle { counter, disabled: !internal });
     }
     replace_network_record(local, network, &record);
+    keep_settings(local, network, record);
     Ok(())
 }
 
@@ -200,16 +202,11 @@ fn replace_network_record(local: &mut HostState, network: NetworkId, record: &Ne
         local.change_entry(Entry { claim: record.clone(), ..entry });
     }
 
-    let has_keeper = local.view.hosts.values().any(|host| !host.is_limited() && host.records.keeps(network));
-    let record = NetworkRecord {
-        implicit: record.implicit || !(has_keeper || local.here.limit.is_set()),
-        ..record.clone()
-    };
     if local.journal.created_networks().contains_key(&network) {
-        local.journal_mut().create_network(network, record);
-    } else if !reaches_keeper && record.settings_counter() > 0 {
-        // Otherwise the change would end with the network's last member, or would not be published at all.
-        inherit(local, network, record);
+        local.journal_mut().create_network(network, record.clone());
+    } else if !reaches_keeper && has_keeper(&local.view, network) {
+        // The keeper would miss this change.
+        inherit(local, network, record.clone());
     }
 }
 

@@ -4,17 +4,18 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use gossip::id::{HostId, IdOrName, NetworkId, ProcessType};
+use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::record::MemberState;
 use node_agent::{Handle, HostRequest, lost_at_restart, wait_for_change};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
 use node_state::host::{HostState, limit};
-use node_state::text::{count, some_names};
+use node_state::text::some_names;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::records::{is_wanted, not_found};
+use super::usage::{check_empty, check_unused_here};
 
 /// How long a removal waits for another keeper.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -115,50 +116,10 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
     Ok(Some(record.counter))
 }
 
-/// Fails if a forward or a guest of this host uses the network.
-fn check_unused_here(local: &HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
-    let network = written.id(&local.here.region);
-    for (id, forward) in local.journal.host.forwards.iter() {
-        if forward.network.id(&local.here.region) == network {
-            return Err(Error::conflict(format!("{written} is used by {id} on this host"))
-                .hint(format!("run `warren {} rm {id}` first", forward.command)));
-        }
-    }
-
-    // A guest that is cut off has no member.
-    for guest in local.journal.host.guests().filter(|guest| !guest.has_expired) {
-        if guest.networks.iter().any(|joined| joined.network.id(&local.here.region) == network) {
-            return Err(used_by_guest(written, &guest.name, &local.here.host));
-        }
-    }
-    Ok(())
-}
-
-fn check_empty(local: &HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
-    let network = written.id(&local.here.region);
-    for (host, _, record) in local.view.members_in(network) {
-        if record.discovery.guest && record.state != MemberState::Released {
-            return Err(used_by_guest(written, &record.process_type, host));
-        }
-    }
-    let live = local.view.members_in(network).filter(|(.., record)| record.state != MemberState::Released);
-    let members = live.count();
-    if members > 0 {
-        return Err(Error::conflict(format!("{written} has {}", count(members, "member")))
-            .hint(format!("detach them first; `warren ps --all --network {written}` lists them")));
-    }
-    Ok(())
-}
-
-fn used_by_guest(network: &IdOrName<NetworkId>, name: &ProcessType, host: &HostId) -> Error {
-    Error::conflict(format!("{network} has the guest {name}"))
-        .hint(format!("run `warren guest rm {name}` on {host} first"))
-}
-
 /// Takes a network out of the runtimes of all hosts, unless somebody has created it or it has members.
 pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
     let record = local.resources.ledger.networks.get(network);
-    let has_only_settings = record.as_ref().is_some_and(|record| record.implicit)
+    let has_only_settings = record.as_ref().is_some_and(|record| record.created == Some(false))
         && local.view.hosts.values().all(|host| {
             !host.records.has_created(network)
                 && host.records.members_in(network).all(|(_, member)| member.state == MemberState::Released)
@@ -183,12 +144,11 @@ pub(super) fn expire_removed_networks(local: &mut HostState) {
     }
 }
 
-/// The other creators that would not fetch this host's removal: early releases fetch none, and nobody asks a limited host.
+/// The other keepers that would not fetch this host's removal: early releases fetch none, and nobody asks a limited host.
 fn unreached_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
     let mut creators = Vec::new();
     for (id, host) in local.view.remaining_hosts().filter(|(id, _)| **id != local.here.host) {
-        if host.records.has_created(network)
-            && (local.here.limit.is_set() || host.records.host.removals.is_none())
+        if host.records.keeps(network) && (local.here.limit.is_set() || host.records.host.removals.is_none())
         {
             creators.push(id.clone());
         }

@@ -55,7 +55,7 @@ struct SharedSettings {
     ifname_prefix: Option<Setting<IfnamePrefix>>,
     name: Option<Name>,
     ipv6: bool,
-    implicit: bool,
+    created: Option<bool>,
 }
 
 impl SharedSettings {
@@ -69,7 +69,7 @@ impl SharedSettings {
             ifname_prefix,
             name,
             ipv6,
-            implicit,
+            created,
             ..
         } = record.clone();
         SharedSettings {
@@ -81,7 +81,7 @@ impl SharedSettings {
             ifname_prefix,
             name,
             ipv6,
-            implicit,
+            created,
         }
     }
 
@@ -97,7 +97,7 @@ impl SharedSettings {
             ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
             name: self.name.or(other.name),
             ipv6: self.ipv6 || other.ipv6,
-            implicit: self.implicit || other.implicit,
+            created: self.created.max(other.created),
         }
     }
 
@@ -111,7 +111,7 @@ impl SharedSettings {
             ifname_prefix,
             name,
             ipv6,
-            implicit,
+            created,
         } = self;
         NetworkRecord {
             forwarding,
@@ -122,7 +122,7 @@ impl SharedSettings {
             ifname_prefix,
             name,
             ipv6,
-            implicit,
+            created,
             ..record
         }
     }
@@ -189,8 +189,8 @@ pub fn setting_counter_bound(is_limited: bool) -> u64 {
 fn as_counted(host: &Host, record: &NetworkRecord) -> NetworkRecord {
     // A limited host must not open the containers of other hosts to the outside.
     let internal = record.internal.filter(|setting| !(setting.disabled && host.is_limited()));
-    let implicit = record.implicit && !host.is_limited();
-    NetworkRecord { keeper: None, internal, implicit, ..record.clone() }
+    let created = record.created.filter(|_| !host.is_limited());
+    NetworkRecord { keeper: None, internal, created, ..record.clone() }
         .with_settings_below(setting_counter_bound(host.is_limited()))
 }
 
@@ -228,7 +228,7 @@ fn is_lost(
         || (before.ifname_prefix == all.ifname_prefix && prefix < all.ifname_prefix.as_ref())
         || (before.name.is_some() && !has_name)
         || (before.ipv6 && !has_ipv6)
-        || (before.implicit && !after.is_some_and(|after| after.implicit))
+        || (before.created == all.created && after.and_then(|after| after.created) < all.created)
 }
 
 impl Networks {
