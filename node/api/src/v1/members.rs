@@ -167,6 +167,7 @@ pub(crate) async fn list(
     let rows = members.into_iter().map(|(host, standing, network, member, record)| {
         let key = MemberKey::new(host, *network, member);
         let own = state.journal.get(member);
+        let readiness = state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record));
         let flags = ListedFlags::of(&record.discovery);
         MemberRow {
             member: member.clone(),
@@ -188,10 +189,13 @@ pub(crate) async fn list(
                 && (ledger.has_lost_address(&key, record)
                     || (!record.discovery.takeover && ledger.has_lost_ordinal(&key, record))),
             awaits_ordinal: record.discovery.takeover
-                && record.state != MemberState::Released
                 && !flags.leaving
+                && !matches!(
+                    readiness,
+                    Some(Readiness::Released | Readiness::HostDown | Readiness::HostDrained)
+                )
                 && !projection::has_numbered_name(&state.view, &ledger, &key, record),
-            readiness: state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record)),
+            readiness,
             unhealthy: flags.unhealthy,
             leaving: flags.leaving,
             starting: flags.starting,

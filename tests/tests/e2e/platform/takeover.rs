@@ -97,6 +97,7 @@ fn the_number_moves_when_its_host_dies() {
     let poll = Poll::start(client.netns(), FIRST);
     hosts[0].die();
     wait_for(&client, FIRST, &[&new]);
+    assert!(hosts[2].members().iter().all(|member| member["awaits_ordinal"] == false));
     assert_always_one_address(poll);
 }
 
