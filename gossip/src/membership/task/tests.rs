@@ -173,6 +173,36 @@ async fn copy(from: &mut GossipTask, to: &mut GossipTask) {
     to.apply_snapshot(snapshot.unwrap()).await;
 }
 
+async fn push(from: &mut GossipTask, to: &mut GossipTask) {
+    let frame = from.eager.own_frame(from.replica.lock().await.own(), Instant::now()).unwrap();
+    to.apply_frame(&frame).await;
+    to.check().await;
+}
+
+/// Whether `from` sends anything when it learns that `to` lacks the records of `owner`.
+async fn repairs(from: &mut GossipTask, to: &GossipTask, owner: &Owner) -> bool {
+    assert!(from.replica.lock().await.get(owner).is_some(), "{owner:?} is stored");
+    from.repair(Repair { to: to.context.wire.advertise(), owners: vec![(owner.clone(), 0)] }).await;
+    time::timeout(Duration::from_millis(100), to.context.wire.recv_frame()).await.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_superseded_generation_is_not_sent_again() {
+    let network = MemoryNetwork::new();
+    let (mut restarted, _) = task(&network, "a", 1, &[]).await;
+    let (mut sender, _) = task(&network, "b", 2, &[]).await;
+    let (receiver, _) = task(&network, "c", 3, &[]).await;
+    let old = Owner::new("a", 1000, address(1));
+
+    push(&mut restarted, &mut sender).await;
+    assert!(repairs(&mut sender, &receiver, &old).await);
+
+    assert!(restarted.restart().await);
+    push(&mut restarted, &mut sender).await;
+    assert!(!repairs(&mut sender, &receiver, &old).await);
+    assert!(repairs(&mut sender, &receiver, &Owner::new("a", 1001, address(1))).await);
+}
+
 /// Re-encoding parsed records for a snapshot may change their bytes and invalidate the seal. The host that serves the
 /// snapshot must not be reported as a forger because of this.
 #[tokio::test(start_paused = true)]

@@ -111,6 +111,10 @@ pub fn suffer_a_long_stop(prepare: impl Fn(&Host)) {
     wait_until_victim_is_avoided(&region);
     assert_all_answered(caller, VictimFault::StoppedAgent);
 
+    // The victim's containers still get calls, but it cannot learn of a new rule.
+    let ruled = region.near.shell("warren allow client db:1");
+    assert!(ruled.code == 7 && ruled.stdout.contains("not on victim"), "{ruled:?}");
+
     // Neither a restart of the client's agent nor a break in the line removes the peers that the probes need.
     region.near.stop_agent();
     region.near.restart_agent();
