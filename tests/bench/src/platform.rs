@@ -36,6 +36,8 @@ pub fn measure() -> io::Result<Vec<Row>> {
     if part != "projects" {
         rows.extend(neighbours::measure(&mut scene)?);
         rows.extend(reboot(&mut scene));
+        scene.fill(gossip::record::MEMBERS_MAX)?;
+        rows.extend(reboot(&mut scene));
     }
     Ok(rows)
 }
@@ -116,6 +118,7 @@ fn reboot(scene: &mut PlatformScene) -> [Row; 2] {
     }
     host.drop_namespaces();
 
+    let count = scene.containers.len();
     let mut refused = 0;
     let ((), took) = timed(|| {
         host.restart_agent();
@@ -124,13 +127,9 @@ fn reboot(scene: &mut PlatformScene) -> [Row; 2] {
             refused += u32::from(attach(host, &project_path(*project), container).is_err());
         }
     });
+    eprintln!("a reboot with {count} containers: {refused} refused, {took:.1?}");
     [
-        Row::figure(
-            format!("after a reboot: refused, of {}", scene.containers.len()),
-            "attaches",
-            refused.into(),
-        )
-        .at_most(0.0),
-        Row::figure("after a reboot: all have tried, one after another", "s", took.as_secs_f64()),
+        Row::figure(format!("a reboot with {count}: refused"), "attaches", refused.into()).at_most(0.0),
+        Row::figure(format!("a reboot with {count}: all have tried, in turn"), "s", took.as_secs_f64()),
     ]
 }

@@ -81,7 +81,11 @@ pub fn measure(scene: &mut PlatformScene) -> io::Result<Vec<Row>> {
         quiet.beside("a full conntrack table, with notrack", &address, &connections)?;
     }
 
+    drop(connections);
     host.netns().run("nft delete table inet firewall");
+    for container in busy.iter().chain([&quiet.client, &quiet.job]) {
+        container.destroy();
+    }
     Ok(quiet.rows)
 }
 
