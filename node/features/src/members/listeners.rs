@@ -69,9 +69,10 @@ impl Starts {
     }
 }
 
-/// Whether a member is published as starting and as stopping. Only balancers and the catalog's readers need that.
+/// Whether a member is published as starting and as stopping. Only balancers, takeovers and the catalog's readers need that.
 pub fn reports_start_and_stop(stable: &ReachableNames, view: &View, entry: &Entry) -> bool {
     stable.concern(entry)
+        || entry.discovery.takeover
         || (entry.placement.is_none() && reading_hosts(view, entry.network).next().is_some())
 }
 

@@ -67,6 +67,15 @@ impl Platform {
         });
     }
 
+    fn assert_broken_deploy_is_refused(&self) {
+        let labels = "--label warren.ordinal=1 --label warren.takeover=true";
+        self.shell(1, &format!("run $APP web -d --name broken {labels} my-app sleep 60")).ok();
+
+        let drained = self.shell(0, "warren drain web-1-v1 --require-successor --timeout 3");
+        assert_eq!(drained.code, 6, "{drained:?}");
+        self.shell(1, "docker rm -f broken").ok();
+    }
+
     /// Another tenant has the same subnet and the same app id, on the backend's host and on another one.
     fn assert_tenants_are_apart(&self) {
         let backend = self.dockers[1].container("backend-1");
@@ -119,6 +128,7 @@ fn a_scheduler_follows_the_guide_on_random_hosts() {
     let watcher = platform.hosts[1].bare_container("watcher");
     watcher.join(PN, AP, "watcher");
     let poll = Poll::start(watcher.netns(), &name(&format!("1.web.{AP}"), PN));
+    platform.assert_broken_deploy_is_refused();
     for step in guide::steps(deploy) {
         platform.follow(&step, &mut rng);
     }

@@ -69,6 +69,11 @@ fn the_number_follows_deploys_and_rollbacks_and_no_lookup_fails() {
         assert!(host.members().iter().all(|member| member["conflict"] == false));
     }
 
+    let _server = new.container.echo(8080);
+    eventually(seconds(10), "the successor serves", || {
+        let listed = hosts[1].shell("warren ps -o wide | grep -w new").stdout;
+        want(listed.contains("serving"), listed)
+    });
     hosts[0].warren(&["drain", "old"]).ok();
     assert_eq!(client.addresses(FIRST), [new.address], "the drain has waited for all hosts");
     hosts[0].warren(&["drain", "--off", "old"]).ok();
@@ -80,6 +85,25 @@ fn the_number_follows_deploys_and_rollbacks_and_no_lookup_fails() {
     new.container.destroy();
     wait_for(&client, FIRST, &[&next]);
     assert_always_one_address(poll);
+}
+
+#[test]
+fn a_drained_holder_keeps_its_number_until_the_successor_listens() {
+    let lab = Lab::new("takeover");
+    let hosts = lab.region(&["a", "b"]);
+    let client = hosts[0].container("client");
+    client.join("shop", "client", "web");
+    let old = deploy(&hosts[0], "old");
+    let _old_server = old.container.echo(8080);
+    let new = deploy(&hosts[1], "new");
+    wait_for(&client, "api", &[&old, &new]);
+
+    assert_eq!(hosts[0].shell("warren drain old --require-successor --timeout 1").code, 6);
+    hosts[0].shell("warren drain old --timeout 1").ok();
+    assert_eq!(client.addresses(FIRST), [old.address]);
+
+    let _new_server = new.container.echo(8080);
+    wait_for(&client, FIRST, &[&new]);
 }
 
 /// classicswarm#2133
