@@ -31,6 +31,7 @@ impl Caller {
             Caller::Docker => &[
                 ("--address", "--ip (in Compose: ipv4_address)"),
                 ("--ordinal", "the label warren.ordinal"),
+                ("--takeover", "the label warren.takeover=true"),
                 ("--ifname", "the driver option com.docker.network.endpoint.ifname"),
                 (OTHER_ID, "rename the container"),
                 (NAME_THE_APP, "with the label warren.app"),
@@ -38,6 +39,7 @@ impl Caller {
             Caller::Podman => &[
                 ("--address", "--ip"),
                 ("--ordinal", "the ordinal from the container's network alias"),
+                (OR_TAKE_OVER, ""),
                 (OMIT_IFNAME, "choose another name with --network NETWORK:interface_name=NAME"),
                 ("--ifname", "--network NETWORK:interface_name=NAME"),
                 (OTHER_ID, "rename the container"),
@@ -46,12 +48,14 @@ impl Caller {
             ],
             Caller::Hook => &[
                 ("--ordinal", "the annotation warren.ordinal"),
+                ("--takeover", "the annotation warren.takeover=true"),
                 ("choose another name with --ifname", "start the container again"),
                 (OTHER_ID, "rename the container"),
                 ("with --socket", "in the hook's arguments"),
             ],
             Caller::Cni => &[
                 ("--ordinal", "WARREN_ORDINAL or the annotation warren.ordinal"),
+                (OR_TAKE_OVER, ""),
                 (
                     OMIT_IFNAME,
                     "chain warren after the plugin that created it, with a free \"ifname\" or none",
@@ -65,6 +69,7 @@ impl Caller {
 }
 
 const OMIT_IFNAME: &str = "omit --ifname to get a free name";
+const OR_TAKE_OVER: &str = ", or add --takeover to replace that container";
 const OTHER_ID: &str = "choose another --id";
 const NAME_THE_APP: &str = "with --app, with the label warren.app, or in the configuration";
 
@@ -95,7 +100,7 @@ mod tests {
         ] {
             let lines =
                 SOURCES.iter().flat_map(|text| text.lines()).filter(|line| !line.trim().starts_with("//"));
-            for flag in flags {
+            for flag in flags.iter().chain(&["--takeover"]) {
                 let hints: Vec<&str> = lines.clone().filter(|line| line.contains(flag)).collect();
                 assert!(!hints.is_empty(), "no error names {flag}");
                 for hint in hints {

@@ -53,7 +53,9 @@ fn the_number_follows_deploys_and_rollbacks_and_no_lookup_fails() {
     let poll = Poll::start(client.netns(), FIRST);
 
     let plain = hosts[1].container("plain");
-    plain.attach("shop", "api", &["--ordinal", "1"]).refused(6, &["ordinal 1 of web is held"]);
+    plain
+        .attach("shop", "api", &["--ordinal", "1"])
+        .refused(6, &["ordinal 1 of web is held", "add --takeover"]);
     let without_ordinal = json!({ "takeover": true, "netns": { "path": plain.netns().path() } });
     call(&hosts[1], "PUT /v1/networks/shop/members/plain", without_ordinal, 400);
 

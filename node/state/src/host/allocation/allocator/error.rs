@@ -113,9 +113,10 @@ impl From<AllocationError> for Error {
                 (ErrorKind::Conflict, "choose an address inside the subnet, or omit --address")
             }
             AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address to get a free one"),
-            AllocationError::OrdinalHeld { .. } => {
-                (ErrorKind::Conflict, "omit --ordinal to get the next free one")
-            }
+            AllocationError::OrdinalHeld { .. } => (
+                ErrorKind::Conflict,
+                "omit --ordinal to get the next free one, or add --takeover to replace that container",
+            ),
             AllocationError::Full { .. } => (
                 ErrorKind::Conflict,
                 "detach members, or use another network; a full network reuses released addresses immediately",
