@@ -505,7 +505,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[track_caller]
 fn wait_for_engine_exit(engine_pid: i32) {
-    eventually(seconds(10), "the engine has exited", || {
+    // The kernel closes its TUN devices one after another, and a full host has hundreds.
+    eventually(seconds(60), "the engine has exited", || {
         // The engine may still be a zombie if its parent has not reaped it yet.
         let stat = fs::read_to_string(format!("/proc/{engine_pid}/stat")).unwrap_or_default();
         want(stat.is_empty() || stat.contains(") Z "), stat)

@@ -62,27 +62,10 @@ pub fn measure(scene: &mut PlatformScene) -> io::Result<Vec<Row>> {
     quiet.beside("40 flood the name server", &address, &Vec::from_iter(flood))?;
     quiet.beside("a bulk transfer", &address, &transfer(&busy[0], other)?)?;
 
-    host.shell(TRACK_CONNECTIONS).ok();
-    let connections = fill_conntrack(host, &busy[0])?;
-    quiet.beside("a full conntrack table (control)", &address, &connections)?;
+    // The control comes last, because the path between the hosts stays broken for a while after it.
+    quiet.beside_full_conntrack(&address, &busy[0], true)?;
+    quiet.beside_full_conntrack(&address, &busy[0], false)?;
 
-    // An earlier build does not know the key.
-    let check = format!(
-        "warren agent --check --config {} --set underlay.notrack=true",
-        host.write_config().display()
-    );
-    if host.shell(&check).code == 0 {
-        host.stop_agent();
-        host.set("underlay.notrack", "true").start_agent();
-        // The full table also keeps us from the agent's TCP listener.
-        eventually(seconds(60), "the agent is ready", || {
-            call(host, "GET", "/readyz", &json!({})).map_err(|error| error.to_string())
-        });
-        quiet.beside("a full conntrack table, with notrack", &address, &connections)?;
-    }
-
-    drop(connections);
-    host.netns().run("nft delete table inet firewall");
     for container in busy.iter().chain([&quiet.client, &quiet.job]) {
         container.destroy();
     }
@@ -90,6 +73,18 @@ pub fn measure(scene: &mut PlatformScene) -> io::Result<Vec<Row>> {
 }
 
 impl QuietTenant<'_> {
+    fn beside_full_conntrack(&mut self, server: &str, busy: &Container, notrack: bool) -> io::Result<()> {
+        self.host.stop_agent();
+        self.host.set("underlay.notrack", &notrack.to_string()).restart_agent();
+        self.host.shell(TRACK_CONNECTIONS).ok();
+
+        let what =
+            if notrack { "a full conntrack table, with notrack" } else { "a full conntrack table (control)" };
+        self.beside(what, server, &fill_conntrack(self.host, busy)?)?;
+        self.host.netns().run("nft delete table inet firewall");
+        Ok(())
+    }
+
     /// `server` is the address of the tenant's container on the other host.
     fn beside(&mut self, what: &str, server: &str, _load: &[BusyLoop]) -> io::Result<()> {
         let caller = Caller::start(self.client.netns(), vec!["db".to_owned()]);
