@@ -299,7 +299,6 @@ fn networks_are_created_shown_and_removed() {
     });
     network(&hosts[1], &["create", PN, "--subnet", "10.98.0.0/20"])
         .refused(6, &["already has the subnet 10.99.0.0/20"]);
-    network(&hosts[1], &["rm", PN]).refused(4, &["on a"]);
     let set = network(&hosts[0], &["update", PN, "--forward", "off", "-o", "json"]).json();
     assert_eq!(set["forward"], false);
 

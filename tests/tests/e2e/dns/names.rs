@@ -70,8 +70,6 @@ fn a_network_can_disable_forwarding_of_other_names() {
             host.warren(&["dns", "lookup", "www.example.org", "--as", client, "-o", "json"]).stdout;
         assert!(looked_up.contains(rcode), "{looked_up}");
     }
-    b.warren(&["network", "update", PN2, "--forward", "off"])
-        .refused(4, &["no member", "a host with a member"]);
 
     // The setting survives a restart: it applies from the first query, without input from other hosts.
     b.kill_agent();

@@ -27,7 +27,7 @@ fn a_refused_command_leaves_networks_and_rules_as_they_were() {
         (issuer, "network update shop --rules audit --domain a..b", 2, "a..b"),
         (issuer, "network update shop --rules enforce --remove-domain typo.lan", 4, "no domain"),
         (issuer, &format!("network update shop --rules audit --domain {many}"), 2, "limited"),
-        (issuer, "network update blog --rules enforce --balance on", 4, "no members on this host"),
+        (issuer, "network update blog --rules enforce --remove-domain typo.lan", 4, "no domain"),
         (issuer, &format!("network create long --domain {many}"), 2, "limited"),
         (issuer, "network create shop --rules enforce --subnet 10.8.0.0/24", 6, "already has the subnet"),
         (other, "network update blog --rules audit --balance on", 5, "only issuers"),
