@@ -245,20 +245,26 @@ impl Host {
         let raw = self.engine_pid().unwrap_or_else(|| panic!("no engine on {}", self.name));
         let pid = Pid::from_raw(raw).expect("a process has a pid");
         kill_process(pid, Signal::KILL).unwrap_or_else(|e| panic!("kill the engine on {}: {e}", self.name));
-        wait_for_engine_exit(raw);
+        wait_for_engine_exit(raw, seconds(10));
         raw
     }
 
     /// Kills the agent and its engine, as a power cut would.
     #[track_caller]
     pub fn kill_all(&self) {
+        self.kill_all_within(seconds(10));
+    }
+
+    /// Like [`Host::kill_all`], with the time that the engine may take to exit.
+    #[track_caller]
+    pub fn kill_all_within(&self, timeout: std::time::Duration) {
         let engine = self.engine_pid().and_then(Pid::from_raw);
         self.kill_agent();
 
         if let Some(engine) = engine {
             // This fails if the engine has no interfaces, and has exited with its agent.
             _ = kill_process(engine, Signal::KILL);
-            wait_for_engine_exit(engine.as_raw_nonzero().get());
+            wait_for_engine_exit(engine.as_raw_nonzero().get(), timeout);
         }
     }
 
@@ -504,9 +510,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[track_caller]
-fn wait_for_engine_exit(engine_pid: i32) {
-    // The kernel closes its TUN devices one after another, and a full host has hundreds.
-    eventually(seconds(60), "the engine has exited", || {
+fn wait_for_engine_exit(engine_pid: i32, timeout: std::time::Duration) {
+    eventually(timeout, "the engine has exited", || {
         // The engine may still be a zombie if its parent has not reaped it yet.
         let stat = fs::read_to_string(format!("/proc/{engine_pid}/stat")).unwrap_or_default();
         want(stat.is_empty() || stat.contains(") Z "), stat)

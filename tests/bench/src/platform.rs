@@ -112,7 +112,8 @@ fn router(scene: &mut PlatformScene) -> io::Result<Vec<Row>> {
 /// The host loses its processes and namespaces, and keeps its disk.
 fn reboot(scene: &mut PlatformScene) -> [Row; 2] {
     let host = &scene.hosts[0];
-    host.kill_all();
+    // An engine with hundreds of TUN devices takes over 10 s to exit.
+    host.kill_all_within(seconds(60));
     for container in scene.containers.values() {
         container.destroy();
     }

@@ -316,6 +316,7 @@ fn networks_are_created_shown_and_removed() {
         want(held && shown["created_here"] == true && shown["forward"] == false, shown)
     });
     network(&hosts[0], &["rm", PN]).refused(6, &["1 member", "detach"]);
+    network(&hosts[1], &["rm", PN]).refused(6, &["1 member", "detach"]);
     container.detach(PN).ok();
     eventually(seconds(5), "the empty network can be removed", || {
         let removed = network(&hosts[0], &["rm", PN]);

@@ -71,6 +71,11 @@ fn a_network_can_disable_forwarding_of_other_names() {
         assert!(looked_up.contains(rcode), "{looked_up}");
     }
 
+    b.warren(&["network", "update", PN2, "--forward", "off"]).ok();
+    eventually(seconds(5), "a change through a host without members applies", || {
+        want(resolve_public(&other) == Ok(ResponseCode::NXDomain), resolve_public(&other))
+    });
+
     // The setting survives a restart: it applies from the first query, without input from other hosts.
     b.kill_agent();
     b.start_agent();
