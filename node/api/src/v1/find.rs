@@ -184,9 +184,8 @@ pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(Pat
     let (detail, hint) = if same {
         (format!("{from} and {to} are the same container"), "name two different containers".to_owned())
     } else {
-        let network = |end: &PathEnd| state.networks.written(end.network).to_string();
-        let networks = |ends: &[PathEnd]| ends.first().map(network).unwrap_or_default();
-        let detail = format!("{from} is in {}, {to} in {}", networks(&froms), networks(&tos));
+        let detail =
+            format!("{from} is in {}, {to} in {}", first_network(state, &froms), first_network(state, &tos));
         (detail, "containers reach each other only within a network: attach both to the same one".to_owned())
     };
     Err(Error::not_found(detail).hint(hint))
@@ -276,17 +275,21 @@ fn end(
     };
     let key = MemberKey::new(host, network, member);
     let ordinal = record.ordinal.filter(|_| !awaits_ordinal(state, &key));
-    let longest = || projection::dns_names(&domain, record.process_type.as_str(), ordinal).into_iter().next();
+    let longest = projection::dns_names(&domain, record.process_type.as_str(), ordinal).into_iter().next();
     PathEnd {
         member: member.clone(),
         host: host.clone(),
         network,
         address: record.address,
-        name: asked.or_else(longest).unwrap_or_default(),
+        name: asked.or(longest).unwrap_or_default(),
         container: state.journal.get(member).map(|entry| entry.container.clone()),
         readiness: state.view.hosts.get(host).map(|host| Readiness::of(&state.view, host, record)),
         exposed: record.discovery.exposed,
     }
+}
+
+fn first_network(state: &AgentState, ends: &[PathEnd]) -> String {
+    ends.first().map(|end| state.networks.written(end.network).to_string()).unwrap_or_default()
 }
 
 /// A parsed private name.

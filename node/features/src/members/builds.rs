@@ -34,7 +34,8 @@ pub(super) struct BuildQueue {
 
 impl BuildQueue {
     pub(super) fn start(handle: &Handle, registry: &mut Registry) -> BuildQueue {
-        let ((waiting, queue), pause) = (mpsc::unbounded_channel(), Arc::<Mutex<()>>::default());
+        let (waiting, queue) = mpsc::unbounded_channel();
+        let pause = Arc::<Mutex<()>>::default();
         registry.spawn(build_groups(handle.clone(), queue, pause.clone()));
         BuildQueue { handle: handle.clone(), waiting, pause }
     }

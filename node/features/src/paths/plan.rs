@@ -147,12 +147,12 @@ fn choose_relays(view: &View, tries_more: bool) -> Vec<(&HostId, &Host)> {
 
 /// Whether both hosts have members in one network.
 pub fn share_network(view: &View, own: &HostId, other: &Host) -> bool {
-    let has = |host: &Host, network: &NetworkId| host.records.members_in(*network).next().is_some();
-    view.hosts.get(own).is_some_and(|own| {
-        let mut both =
-            other.records.networks.keys().filter(|network| own.records.networks.contains_key(network));
-        both.any(|network| has(own, network) && has(other, network))
-    })
+    let Some(own) = view.hosts.get(own) else { return false };
+    other.records.networks.keys().any(|network| has_members(own, *network) && has_members(other, *network))
+}
+
+fn has_members(host: &Host, network: NetworkId) -> bool {
+    host.records.networks.contains_key(&network) && host.records.members_in(network).next().is_some()
 }
 
 fn owners(view: &View) -> BTreeMap<SocketAddr, Vec<HostId>> {

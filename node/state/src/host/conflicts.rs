@@ -32,13 +32,21 @@ impl HostState {
             changed.get(&network)?;
             self.resources.ledger.networks.get(network).filter(|record| record != old)
         };
-        let outdated = |e: &Entry| winner(e.network, &e.claim).map(|new| (e.clone(), new));
-        let members: Vec<(Entry, NetworkRecord)> = self.journal.live().filter_map(outdated).collect();
-        let outdated = |(network, old): (&NetworkId, &NetworkRecord)| {
-            winner(*network, old).map(|new| (*network, (old.clone(), new)))
-        };
-        let created: BTreeMap<NetworkId, _> =
-            self.journal.created_networks().iter().filter_map(outdated).collect();
+
+        let mut members = Vec::new();
+        for entry in self.journal.live() {
+            if let Some(new) = winner(entry.network, &entry.claim) {
+                members.push((entry.clone(), new));
+            }
+        }
+
+        let mut created = BTreeMap::new();
+        for (network, old) in self.journal.created_networks() {
+            if let Some(new) = winner(*network, old) {
+                created.insert(*network, (old.clone(), new));
+            }
+        }
+
         // A member in cool-down still publishes its network, so it gives up a lost claim too.
         let has_lost = |e: &Entry, new: &NetworkRecord| {
             (new.vni, new.counter) != (e.claim.vni, e.claim.counter) && new.subnet == e.claim.subnet

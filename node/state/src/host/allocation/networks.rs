@@ -60,28 +60,17 @@ struct SharedSettings {
 
 impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
-        let NetworkRecord {
-            forwarding,
-            requests,
-            balance,
-            internal,
-            domains,
-            ifname_prefix,
-            name,
-            ipv6,
-            created,
-            ..
-        } = record.clone();
+        let record = record.clone();
         SharedSettings {
-            forwarding,
-            requests,
-            balance,
-            internal,
-            domains,
-            ifname_prefix,
-            name,
-            ipv6,
-            created,
+            forwarding: record.forwarding,
+            requests: record.requests,
+            balance: record.balance,
+            internal: record.internal,
+            domains: record.domains,
+            ifname_prefix: record.ifname_prefix,
+            name: record.name,
+            ipv6: record.ipv6,
+            created: record.created,
         }
     }
 
@@ -102,27 +91,16 @@ impl SharedSettings {
     }
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
-        let SharedSettings {
-            forwarding,
-            requests,
-            balance,
-            internal,
-            domains,
-            ifname_prefix,
-            name,
-            ipv6,
-            created,
-        } = self;
         NetworkRecord {
-            forwarding,
-            requests,
-            balance,
-            internal,
-            domains,
-            ifname_prefix,
-            name,
-            ipv6,
-            created,
+            forwarding: self.forwarding,
+            requests: self.requests,
+            balance: self.balance,
+            internal: self.internal,
+            domains: self.domains,
+            ifname_prefix: self.ifname_prefix,
+            name: self.name,
+            ipv6: self.ipv6,
+            created: self.created,
             ..record
         }
     }
