@@ -96,7 +96,7 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
     check_empty(local, written)?;
 
     // A program may remove a network on each host on which it has created it.
-    let was_created_here = local.journal_mut().take_followed_removal(network);
+    let was_created_here = local.journal_mut().take_removed_elsewhere(network);
     let Some(record) = local.resources.ledger.networks.get(network) else {
         return if was_created_here { Ok(None) } else { Err(not_found(written)) };
     };

@@ -59,6 +59,8 @@ fn any_host_changes_and_removes_a_network() {
     wait_for(&hosts, "/status", json!(404));
 
     // Before 0.9.0, a program had to remove the network on each of its creators.
+    hosts[1].stop_agent();
+    hosts[1].restart_agent();
     call(&hosts[1], "DELETE /v1/networks/project", json!({}), 204);
     call(&hosts[1], "DELETE /v1/networks/project", json!({}), 404);
 }

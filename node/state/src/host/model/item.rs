@@ -41,6 +41,8 @@ pub struct HostItems {
     pub absent: Arc<BTreeMap<HostId, AbsentHost>>,
     /// Those of the created networks that this host keeps for a creator that is gone.
     pub inherited: BTreeSet<NetworkId>,
+    /// The networks that were created here and removed through another host, the latest first.
+    pub removed_elsewhere: Vec<NetworkId>,
     /// Whether this host is draining.
     pub draining: bool,
     /// The invitations of this host.
@@ -73,6 +75,7 @@ impl HostItems {
             (ItemFile::REMOVALS, &mut self.removals),
             (ItemFile::ABSENT, &mut self.absent),
             (ItemFile::INHERITED, &mut self.inherited),
+            (ItemFile::REMOVED_ELSEWHERE, &mut self.removed_elsewhere),
             (ItemFile::INVITATIONS, &mut self.invitations),
             (ItemFile::FORMER_ADDRESSES, &mut self.former_addresses),
             (ItemFile::INVENTORIES, &mut self.inventories),
@@ -141,6 +144,7 @@ impl ItemFile {
     /// For [`HostItems::guest_book`].
     pub const GUESTS: Self = Self { name: "guests.json", is_essential: true };
     const INHERITED: Self = Self { name: "inherited.json", is_essential: false };
+    const REMOVED_ELSEWHERE: Self = Self { name: "removed-elsewhere.json", is_essential: false };
     const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };
     /// For [`HostItems::paths`].
     pub const PATHS: Self = Self { name: "paths.json", is_essential: false };

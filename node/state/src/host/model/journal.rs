@@ -33,8 +33,6 @@ pub struct Journal {
     created: BTreeMap<NetworkId, NetworkRecord>,
     /// Networks that were removed through this host, the latest first. This list is not saved to disk.
     removed_networks: Vec<NetworkId>,
-    /// Networks that were created here and removed through another host, the latest first. Not saved to disk either.
-    followed_removals: Vec<NetworkId>,
     /// How often this run of the agent has changed the region's removals.
     removal_changes: u16,
     /// What the journal holds besides members and networks.
@@ -320,15 +318,15 @@ impl Journal {
     /// Stops keeping a network that another host has removed.
     pub fn follow_removal(&mut self, network: NetworkId) {
         if self.has_created(network) {
-            self.followed_removals.insert(0, network);
-            self.followed_removals.truncate(super::removals::REMOVALS_MAX);
+            self.host.removed_elsewhere.insert(0, network);
+            self.host.removed_elsewhere.truncate(super::removals::REMOVALS_MAX);
         }
         self.stop_keeping(network);
     }
 
     /// Whether a network was created here and removed through another host. True only once for each removal.
-    pub fn take_followed_removal(&mut self, network: NetworkId) -> bool {
-        self.followed_removals.extract_if(.., |removed| *removed == network).count() > 0
+    pub fn take_removed_elsewhere(&mut self, network: NetworkId) -> bool {
+        self.host.removed_elsewhere.extract_if(.., |removed| *removed == network).count() > 0
     }
 
     /// Whether a network was created on this host, and not only inherited.
