@@ -76,7 +76,7 @@ impl Driver {
             }
             (known, wanted) => {
                 let hosts = nets_of_hosts(&state.view, &state.host);
-                known.or(wanted).unwrap_or_else(|| new_subnet(&network, id, &networks, hosts))
+                known.or(wanted).unwrap_or_else(|| new_subnet(&network, id, networks, hosts))
             }
         };
         let pool = PoolId { network, subnet };
