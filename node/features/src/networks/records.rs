@@ -84,7 +84,7 @@ pub(crate) fn is_removed(view: &View, journal: &Journal, network: NetworkId) -> 
     has_removal(view, journal, network) && !is_wanted(view, network)
 }
 
-/// Like [`is_removed`], but also while a keeper that is down has not learned of the removal yet.
+/// Whether a network was removed, even if a keeper that is down has not learned of that yet.
 pub fn is_ending(view: &View, journal: &Journal, network: NetworkId, record: &NetworkRecord) -> bool {
     let is_listed = journal.host.removals.networks.get(&network) == Some(record.counter);
     is_removed(view, journal, network)
