@@ -14,6 +14,7 @@ mod error;
 mod fixtures;
 pub mod id;
 mod membership;
+pub mod pause;
 mod records;
 mod replication;
 #[cfg(feature = "testing")]

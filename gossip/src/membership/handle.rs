@@ -12,6 +12,7 @@ use tokio::time;
 use super::task::{Command, GossipTask};
 use crate::error::{PublishError, PublishErrors};
 use crate::id::HostId;
+use crate::pause::pausable;
 use crate::records::record::Key;
 use crate::records::view::{RegionMemory, View};
 use crate::replication::own::Change;
@@ -73,9 +74,9 @@ impl Gossip {
         let (trust, interval) = (task.trust(), task.interval());
         let (commands, queued_commands) = mpsc::channel(COMMANDS_WAITING_MAX);
         let (requests, queued_requests) = mpsc::channel(REQUESTS_WAITING_MAX);
-        tasks.spawn(task.run(queued_commands));
+        tasks.spawn(pausable(task.run(queued_commands)));
         tasks.spawn(route_requests(wire.clone(), trust.clone(), commands.clone(), requests.clone()));
-        tasks.spawn(spread::compare_with_all(wire.clone(), trust, views.clone(), interval));
+        tasks.spawn(pausable(spread::compare_with_all(wire.clone(), trust, views.clone(), interval)));
         let membership = Membership { host, wire, views, generation, commands, requests, _tasks: tasks };
         (Self { membership: Arc::new(membership) }, queued_requests)
     }

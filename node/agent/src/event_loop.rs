@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::pause::pausable;
 use gossip::record::{HostRecord, Key, Record};
 use gossip::{Change, Gossip, PublishErrors};
 use netplumb::kernel::Kernel;
@@ -61,11 +62,11 @@ impl RunningLoop {
         let mut tasks = JoinSet::new();
         let ((targets, wanted), (report, kernel_status)) =
             (watch::channel(Target::default()), watch::channel(Arc::default()));
-        tasks.spawn(reconcile(kernel, wanted, report, local.metrics.clone()));
+        tasks.spawn(pausable(reconcile(kernel, wanted, report, local.metrics.clone())));
         let ((journal, journals), (report, journal_status)) =
             (JournalWriter::new(), watch::channel(Arc::default()));
         let persisting =
-            tokio::spawn(persist(store.clone(), stored, journals, report, local.metrics.clone()));
+            tokio::spawn(pausable(persist(store.clone(), stored, journals, report, local.metrics.clone())));
         let (events, logs) = watch::channel(Arc::default());
         let networks = Ledger::from_view(&local.gossiped).networks;
         let (state, states) =
@@ -94,8 +95,10 @@ impl RunningLoop {
             kernel_status,
             state,
         };
-        let (task, events) =
-            (tokio::spawn(event_loop.run(submitted, stopped)), tokio::spawn(save_events(store, logs)));
+        let (task, events) = (
+            tokio::spawn(pausable(event_loop.run(submitted, stopped))),
+            tokio::spawn(save_events(store, logs)),
+        );
         (RunningLoop { stop: Some(stop), task, events, persisting, gossip, _tasks: tasks }, handle)
     }
 

@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use gossip::id::HostId;
+use gossip::pause::pausable;
 use gossip::{Limit, NodeRequest};
 use node_state::host::allocation::{AllocationRequest, AllocationResponse};
 use serde::Serialize;
@@ -83,7 +84,7 @@ impl Registry {
     /// Runs a task until the agent stops. Its result is ignored, so that it can end with `?` when the agent stops.
     pub fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
         // Without the box, each task would get its own copy of tokio's machinery.
-        self.tasks.spawn(task.map(drop).boxed());
+        self.tasks.spawn(pausable(task.map(drop).boxed()));
     }
 
     /// Answers the requests of one type, each in a task of its own. `None` means that there is no response.
