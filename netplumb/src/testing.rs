@@ -5,7 +5,9 @@ mod refusals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
@@ -23,6 +25,18 @@ use crate::model::state::{InterfaceRef, NetnsRef, OwnedMember, OwnedObjects, Pri
 /// One host's kernel. Clones share their state, just as successive agents on a host share the real kernel.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryKernel(Arc<Mutex<MemoryHost>>);
+
+/// The rest of a simulated machine, and the network around it.
+pub trait Surroundings: Send + Sync {
+    /// Sends probes to other kernels.
+    fn probe(&self, probes: Vec<TunnelProbe>) -> Pin<Box<dyn Future<Output = Vec<TunnelReply>> + Send>>;
+
+    /// How long an op takes.
+    fn op_time(&self) -> Duration;
+
+    /// Reports an op and the state after it. The kernel is locked meanwhile.
+    fn applied(&self, op: &Op, state: &Observed);
+}
 
 /// Returns an error for ops that should fail.
 type Fault = Box<dyn Fn(&Op) -> Option<Error> + Send>;
@@ -45,6 +59,7 @@ struct MemoryHost {
     touched: BTreeSet<String>,
     occupied_vnis: BTreeSet<(u32, u16)>,
     fault: Option<Fault>,
+    surroundings: Option<Arc<dyn Surroundings>>,
     applied: usize,
     lacks_socket_support: bool,
 }
@@ -171,6 +186,11 @@ impl MemoryKernel {
     /// Sets whether [`Kernel::listeners`] and [`Kernel::abort_connections`] work. Both need optional parts of the kernel.
     pub fn set_socket_support(&self, is_supported: bool) {
         self.host().lacks_socket_support = !is_supported;
+    }
+
+    /// Connects this kernel to a simulation.
+    pub fn set_surroundings(&self, surroundings: Arc<dyn Surroundings>) {
+        self.host().surroundings = Some(surroundings);
     }
 
     /// Undoes [`MemoryKernel::set_fault`].
@@ -312,6 +332,11 @@ impl Kernel for MemoryKernel {
     }
 
     async fn apply(&self, op: &Op) -> Result<(), Error> {
+        let op_time = self.host().surroundings.as_ref().map_or(Duration::ZERO, |around| around.op_time());
+        if !op_time.is_zero() {
+            tokio::time::sleep(op_time).await;
+        }
+
         let mut host = self.host();
         host.check(op)?;
         if let Some(error) = host.fault.as_ref().and_then(|fault| fault(op)) {
@@ -333,6 +358,9 @@ impl Kernel for MemoryKernel {
         }
         host.state_mut().apply(op);
         host.applied += 1;
+        if let Some(surroundings) = &host.surroundings {
+            surroundings.applied(op, &host.state);
+        }
         Ok(())
     }
 
@@ -387,12 +415,15 @@ impl Kernel for MemoryKernel {
         self.with_sockets(netns, |sockets| sockets.peers.retain(|peer| !peers.contains(peer)))
     }
 
-    /// No packets are simulated, so there is never a reply.
-    /// This kernel carries no packets.
     async fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> Vec<TunnelReply> {
-        vec![TunnelReply::NotSent; probes.len()]
+        let surroundings = self.host().surroundings.clone();
+        match surroundings {
+            Some(surroundings) => surroundings.probe(probes).await,
+            None => vec![TunnelReply::NotSent; probes.len()],
+        }
     }
 
+    /// Pings are not simulated, so there is never a reply.
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
         let host = self.host();
         if let EchoSource::Container(netns) = &request.source {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use futures::future::join_all;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
@@ -33,7 +34,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(20);
 const FLOOD_REQUESTS: usize = 4;
 
 /// What a [`TamperingWire`] does to the messages for one host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Tampering {
     /// Sends well-formed frames and responses with records that their owners never published.
     Forge,

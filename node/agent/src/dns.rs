@@ -56,6 +56,9 @@ pub trait DnsSockets: Send + Sync + 'static {
     /// See [`Sockets::open`].
     fn open(&self, netns: &NetnsRef, listener: SocketAddrV4) -> io::Result<Option<Sockets>>;
 
+    /// Gets the names that a container can resolve, for as long as it is served. A simulation answers from them.
+    fn follow_scope(&self, _netns: &NetnsRef, _scopes: &watch::Receiver<Arc<Scope>>) {}
+
     /// The runtime that answers the queries.
     fn runtime(&self) -> runtime::Handle {
         runtime::Handle::current()
@@ -308,6 +311,7 @@ impl DnsService {
                 .hint("set `dns.listen` to a loopback address that is free in the container")
         })?;
         let (scope, scopes) = watch::channel(Arc::new(self.scope(&visible)));
+        self.sockets.follow_scope(&entry.netns, &scopes);
         let mut context = self.context.clone();
         match self.adopt_resolv_conf(entry, visible.forward) {
             Ok(forwarder) => context.forwarder = forwarder,

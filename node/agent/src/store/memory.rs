@@ -71,6 +71,11 @@ impl MemoryStore {
         self.with(|contents| contents.journal.clone())
     }
 
+    /// One item of the journal on disk.
+    pub fn item(&self, id: &ItemId) -> Option<Item> {
+        self.with(|contents| contents.journal.get(id).cloned())
+    }
+
     /// Loses all contents, like an empty state directory.
     pub fn wipe(&self) {
         self.with(|contents| {
