@@ -11,6 +11,7 @@ mod remote_hosts;
 mod revoked_host;
 pub mod servers;
 pub mod tables;
+mod timers;
 mod withholding;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ pub use network_conditions::NetworkConditions;
 #[cfg(test)]
 pub use reference_model::lock;
 pub use reference_model::{AttachCall, AttachResult, EndReason, ExpectedMember, Origin, ReferenceModel};
+pub use timers::{CHITCHAT_GRACE, COOL_DOWN, EXPIRY, RESTART_WINDOW, RETENTION, Timers};
 
 use crate::byzantine::ByzantineHost;
 use crate::runtime::{SHARDS, Shards};
@@ -48,31 +50,26 @@ pub fn gossip_interval(hosts: usize) -> Duration {
     Duration::from_millis(if hosts > 500 { 1000 } else { 500 })
 }
 
-/// Cool-down of a released address. The production value would outlast most runs.
-pub const COOL_DOWN: Duration = Duration::from_secs(10);
-/// Time after which a dead host expires. 15 minutes in production.
-pub const EXPIRY: Duration = Duration::from_secs(40);
-/// How long the claims of an expired host are retained. One day in production.
-pub const RETENTION: Duration = Duration::from_secs(60);
-/// How long a host that stopped gracefully stays in DNS. Two minutes in production.
-pub const RESTART_WINDOW: Duration = Duration::from_secs(30);
-/// How long a claim is retained after its record vanishes without a release. Two minutes in production.
-pub const CLAIM_RETENTION: Duration = Duration::from_secs(20);
-/// How long chitchat keeps a dead host. Four minutes in production.
-pub const CHITCHAT_GRACE: Duration = Duration::from_secs(30);
-
 /// Pause between two attempts to join while another machine has the same name.
 const JOIN_RETRY: Duration = Duration::from_secs(1);
 
-/// The time limits of all hosts, short enough to expire within a run.
-fn timings(interval: Duration) -> Timings {
-    Timings {
-        expiry: EXPIRY,
-        retention: RETENTION,
-        restart_window_max: RESTART_WINDOW,
-        claim_retention: CLAIM_RETENTION,
-        grace: CHITCHAT_GRACE,
-        ..Timings::of(interval)
+/// What a region is made of.
+pub struct RegionPlan {
+    /// The names of its hosts.
+    pub hosts: Vec<HostId>,
+    /// Their time limits.
+    pub timers: Timers,
+    /// When their wall clocks start, in nanoseconds since 1970.
+    pub epoch_ns: u64,
+    /// Whether the agents are observed for the invariants. Only such a region can run in shards.
+    pub is_checked: bool,
+}
+
+impl RegionPlan {
+    /// A checked region whose hosts are numbered from 0.
+    pub fn numbered(count: u16, timers: Timers, epoch_ns: u64) -> anyhow::Result<RegionPlan> {
+        let hosts = (0..count).map(|number| format!("host-{number}").parse()).collect::<Result<_, _>>()?;
+        Ok(RegionPlan { hosts, timers, epoch_ns, is_checked: true })
     }
 }
 
@@ -107,16 +104,17 @@ pub struct Cluster {
     region: Region,
     thresholds: Thresholds,
     epoch_ns: u64,
+    is_checked: bool,
     shards: Shards,
 }
 
 impl Cluster {
-    /// Creates a region of machines without running agents. Wall clocks start at `epoch_ns` (nanoseconds since 1970).
-    pub fn new(hosts: u16, epoch_ns: u64, trace: Trace) -> anyhow::Result<Cluster> {
+    /// Creates a region of machines without running agents.
+    pub fn new(plan: RegionPlan, trace: Trace) -> anyhow::Result<Cluster> {
         testing::share_between_agents();
-        let interval = gossip_interval(hosts.into());
-        let timings = timings(interval);
-        let threads = if usize::from(hosts) > SMALL_REGION { SHARDS } else { 0 };
+        let interval = gossip_interval(plan.hosts.len());
+        let timings = plan.timers.timings(interval);
+        let threads = if plan.is_checked && plan.hosts.len() > SMALL_REGION { SHARDS } else { 0 };
         let shards = Shards::start(threads, &trace)?;
         let mut cluster = Cluster {
             interval,
@@ -133,14 +131,20 @@ impl Cluster {
             due_removals: BTreeSet::new(),
             pending_edits: Arc::default(),
             region: "simulated".parse()?,
-            thresholds: thresholds(timings),
-            epoch_ns,
+            thresholds: plan.timers.thresholds(interval),
+            epoch_ns: plan.epoch_ns,
+            is_checked: plan.is_checked,
             shards,
         };
-        for number in 0..hosts {
-            cluster.add(format!("host-{number}").parse()?)?;
+        for id in plan.hosts {
+            cluster.add(id)?;
         }
         Ok(cluster)
+    }
+
+    /// How long a released address is not reused.
+    pub fn cool_down(&self) -> Duration {
+        self.hosts[0].config.cool_down()
     }
 
     /// Adds a machine and returns its number. The host name need not be unique.
@@ -183,7 +187,7 @@ impl Cluster {
         let observations = self.model.observations.clone();
         let observing =
             observer::observe(host.label(), agent.handle.state.clone(), shard.trace.clone(), observations);
-        let observer = shard.runtime.spawn(observing).abort_handle();
+        let observer = self.is_checked.then(|| shard.runtime.spawn(observing).abort_handle());
         let is_restart = !host.starts.is_empty() || host.is_clone;
         host.agent_started(RunningAgent::new(agent, identity, counters, observer));
         // Treat a restart as a disturbance. Do the same if the seeds are still starting, because hosts may then form
@@ -417,12 +421,6 @@ fn running_agent(hosts: &mut [Host], host: usize) -> anyhow::Result<&mut Running
     hosts[host].agent.as_mut().with_context(|| format!("host {host} is not running"))
 }
 
-/// Settings for tests.
-fn thresholds(timings: Timings) -> Thresholds {
-    let cool_down = Some(COOL_DOWN);
-    Thresholds { timings: Some(timings), cool_down, ..Thresholds::default() }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::time::sleep;
@@ -430,7 +428,7 @@ mod tests {
     use super::*;
 
     fn two_hosts() -> Cluster {
-        Cluster::new(2, 42, Trace::begin(0)).unwrap()
+        Cluster::new(RegionPlan::numbered(2, Timers::Short, 42).unwrap(), Trace::begin(0)).unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -53,6 +53,7 @@ mod tests {
     use anyhow::anyhow;
 
     use super::*;
+    use crate::cluster::{RegionPlan, Timers};
     use crate::trace::Trace;
 
     #[test]
@@ -63,7 +64,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failure_names_the_invariant_the_cause_and_the_events_of_its_hosts() {
-        let cluster = Cluster::new(3, 0, Trace::begin(100)).unwrap();
+        let cluster =
+            Cluster::new(RegionPlan::numbered(3, Timers::Short, 0).unwrap(), Trace::begin(100)).unwrap();
         for event in ["operation Crash(1)", "host-1 crashes", "host-2 starts"] {
             cluster.trace.add(event);
         }

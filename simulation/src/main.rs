@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use simulation::cluster::Cluster;
+use simulation::cluster::{Cluster, RegionPlan, Timers};
 use simulation::operation::Operation;
 use simulation::report::{self, Page};
 use simulation::run_log::RunLog;
@@ -98,7 +98,8 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let epoch_ns = (1_700_000_000 + seed % 100_000_000) * 1_000_000_000;
     let size = Size { hosts: hosts.into(), members: arguments.members };
     let operations = scenario.map(|scenario| (scenario.operations)(size));
-    let cluster = Cluster::new(hosts, epoch_ns, Trace::begin(KEPT_EVENTS))?;
+    let cluster =
+        Cluster::new(RegionPlan::numbered(hosts, Timers::Short, epoch_ns)?, Trace::begin(KEPT_EVENTS))?;
     let mut runner = Runner::new(cluster);
     let report = arguments.report.as_deref();
     runner.run_log = report.map(|_| RunLog::begin());

@@ -12,7 +12,7 @@ use gossip::id::{AppId, NetworkId};
 use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{COOL_DOWN, Cluster, servers, tables};
+use crate::cluster::{Cluster, servers, tables};
 use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, QuietKernels};
 use crate::operation::Operation;
 use crate::progress::Progress;
@@ -244,7 +244,7 @@ impl Runner {
     }
 
     async fn cool_down(&mut self) -> anyhow::Result<()> {
-        self.wait(COOL_DOWN + Duration::from_secs(5)).await?;
+        self.wait(self.cluster.cool_down() + Duration::from_secs(5)).await?;
         self.disturbed_at = Instant::now();
         self.settle().await?;
         if self.host_with_waits().is_some() {

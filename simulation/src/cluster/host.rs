@@ -25,8 +25,6 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::{EXPIRY, RETENTION};
-
 /// MTU of every underlay, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
 /// Maximum time to repair a kernel after a fault: one audit of all networks, plus the longest backoff after an error.
@@ -168,7 +166,7 @@ pub struct RunningAgent {
     pub(super) counters: Arc<Counters>,
     /// Pending attaches and detaches. They are aborted when the agent stops.
     pub(super) calls: JoinSet<()>,
-    _observer: AbortOnDrop,
+    _observer: Option<AbortOnDrop>,
 }
 
 /// Aborts a task on drop.
@@ -185,7 +183,7 @@ impl RunningAgent {
         agent: Agent<MemoryKernel, MemoryStore>,
         identity: Arc<Identity>,
         counters: Arc<Counters>,
-        observer: AbortHandle,
+        observer: Option<AbortHandle>,
     ) -> RunningAgent {
         let state = agent.handle.state.clone();
         RunningAgent {
@@ -194,7 +192,7 @@ impl RunningAgent {
             identity,
             counters,
             calls: JoinSet::new(),
-            _observer: AbortOnDrop(observer),
+            _observer: observer.map(AbortOnDrop),
         }
     }
 
@@ -294,8 +292,9 @@ impl Host {
 
     /// Whether the host has been down long enough for others to forget its claims.
     pub fn is_forgotten(&self) -> bool {
-        let detection = self.config.thresholds.timings.map_or(Duration::ZERO, |timings| timings.detection);
-        let limit = detection + EXPIRY + RETENTION;
+        let timings = self.config.thresholds.timings;
+        let limit =
+            timings.map_or(Duration::MAX, |timings| timings.detection + timings.expiry + timings.retention);
         matches!(self.state, HostState::Crashed(at) | HostState::Destroyed(at) if at.elapsed() > limit)
     }
 

@@ -14,7 +14,7 @@ use node::host::model::{Entry, Item};
 use node::members::attach::AttachRequest;
 use tokio::time::Instant;
 
-use super::{COOL_DOWN, Host};
+use super::Host;
 use crate::trace::Trace;
 
 /// How long WireGuard uses a session before the next handshake.
@@ -449,11 +449,11 @@ impl ReferenceModel {
     }
 
     /// Addresses in cool-down.
-    pub fn cooling_down(&self, network: NetworkId) -> BTreeSet<Ipv4Addr> {
+    pub fn cooling_down(&self, network: NetworkId, cool_down: Duration) -> BTreeSet<Ipv4Addr> {
         let cools_down = |ended: &&EndedMember| {
             ended.member.entry.network == network
                 && ended.reason == EndReason::Detached
-                && ended.at.elapsed() < COOL_DOWN
+                && ended.at.elapsed() < cool_down
         };
         self.ended.iter().filter(cools_down).map(|ended| ended.member.entry.address).collect()
     }

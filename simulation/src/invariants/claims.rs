@@ -49,7 +49,8 @@ pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
             }
         }
         let address = new.entry.address;
-        let cools_down = cluster.model.cooling_down(new.entry.network).contains(&address);
+        let cools_down =
+            cluster.model.cooling_down(new.entry.network, cluster.cool_down()).contains(&address);
         // Cool-down does not apply if the caller chose the address, although cached DNS answers may still point to it.
         let is_allowed = new.address_chosen || may_be_full(cluster, new);
         ensure!(!cools_down || is_allowed, "{id} got {address} during its cool-down");

@@ -8,7 +8,7 @@ use gossip::id::HostId;
 use gossip::view::RecordSource;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Host, HostState, RESTART_WINDOW, SEEDS, SMALL_REGION};
+use crate::cluster::{Cluster, Host, HostState, SEEDS, SMALL_REGION};
 
 /// How long other hosts may take to see a host as up after it joins or a link is restored. They contact it at random,
 /// and it counts as alive only after five intervals.
@@ -134,7 +134,7 @@ fn dead_since(cluster: &Cluster, observer: &Host, host: &Host) -> Option<Instant
     });
     let window_end = with_name()
         .filter_map(|other| other.stopped_at)
-        .map(|at| observer.joined.map_or(at, |joined| at.max(joined)) + RESTART_WINDOW)
+        .map(|at| observer.joined.map_or(at, |joined| at.max(joined)) + cluster.timings.restart_window_max)
         .max();
     crashes.max().flatten().map(|crash| window_end.map_or(crash, |end| crash.max(end)))
 }

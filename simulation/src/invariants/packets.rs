@@ -9,7 +9,7 @@ use gossip::id::{MemberId, NetworkId};
 use super::CHECK_ALL_INTERVAL;
 use super::liveness::are_in_contact;
 use super::underlay::{Links, Sender, Underlay};
-use crate::cluster::{Cluster, EXPIRY, ExpectedMember, SMALL_REGION};
+use crate::cluster::{Cluster, ExpectedMember, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
 /// A packet is dropped, or reaches a container of the app and type that the sender's agent expects at that address.
@@ -154,7 +154,7 @@ fn may_have_expired(cluster: &Cluster, host: usize, other: usize) -> bool {
     let names = [&cluster.hosts[host].id, &cluster.hosts[other].id];
     let is_cloned = cluster.hosts.iter().any(|clone| clone.is_clone && names.contains(&&clone.id));
     let contact = cluster.last_contact.get(&(host, other));
-    is_cloned || host != other && contact.is_none_or(|at| at.elapsed() >= EXPIRY)
+    is_cloned || host != other && contact.is_none_or(|at| at.elapsed() >= cluster.timings.expiry)
 }
 
 /// Every host wants links to all relays if the region has a remote host, and no link otherwise.

@@ -15,7 +15,7 @@ use self::kernel_faults::*;
 use self::server_faults::*;
 use super::{Invariant, check_all, check_cooled_down, check_quiet};
 use crate::cluster::tables::{edit_rules, set_balance};
-use crate::cluster::{Choice, Cluster, ExpectedMember};
+use crate::cluster::{Choice, Cluster, ExpectedMember, RegionPlan, Timers};
 use crate::trace::Trace;
 
 /// Makes a test of each fault. It expects the invariant, and the text in the error.
@@ -113,7 +113,8 @@ const REMOTE: usize = 2;
 
 /// A quiet region of three hosts. Each has a member of its own app.
 async fn region() -> Cluster {
-    let mut cluster = Cluster::new(HOSTS as u16, 1_700_000_000_000_000_000, Trace::begin(0)).unwrap();
+    let plan = RegionPlan::numbered(HOSTS as u16, Timers::Short, 1_700_000_000_000_000_000).unwrap();
+    let mut cluster = Cluster::new(plan, Trace::begin(0)).unwrap();
     cluster.make_remote(REMOTE);
     for host in 0..HOSTS {
         cluster.start(host).await.unwrap();
