@@ -7,11 +7,12 @@ mod host;
 mod network_conditions;
 mod observer;
 mod reference_model;
-mod remote_hosts;
 mod revoked_host;
 pub mod servers;
 pub mod tables;
 mod timers;
+pub mod underlay;
+mod wiring;
 mod withholding;
 
 use std::collections::{BTreeMap, BTreeSet};

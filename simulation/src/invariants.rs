@@ -20,7 +20,6 @@ mod servers;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod underlay;
 
 use std::panic::resume_unwind;
 use std::thread;

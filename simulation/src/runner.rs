@@ -104,7 +104,7 @@ impl Runner {
             _ => self.cluster.trace.add(format_args!("operation {operation:?}")),
         }
         self.perform(operation).await?;
-        self.cluster.update_relayed_pairs();
+        self.cluster.rewire();
         if operation.is_disturbance() {
             self.disturbed_at = Instant::now();
         }

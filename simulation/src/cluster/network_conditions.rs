@@ -7,6 +7,8 @@ use std::time::Duration;
 use gossip::testing::{Link, MemoryNetwork};
 use tokio::time::Instant;
 
+use super::underlay::Underlay;
+
 /// The loss rate above which a live host may be declared dead.
 const LOSS_MAX: f64 = 0.11;
 
@@ -19,6 +21,8 @@ pub struct NetworkConditions {
     pub network: MemoryNetwork,
     /// The quality of all links, except for cuts and delayed hosts.
     links: Link,
+    /// The directed pairs that have a distance of their own.
+    pub(super) round_trips: BTreeMap<(usize, usize), Duration>,
     /// Directed links that drop all messages.
     cuts: BTreeSet<(usize, usize)>,
     /// Those of them that are injected faults.
@@ -45,6 +49,7 @@ impl NetworkConditions {
         NetworkConditions {
             network,
             links: Link::default(),
+            round_trips: BTreeMap::new(),
             cuts: BTreeSet::new(),
             faults: BTreeSet::new(),
             unrelayed: Pairs::new(),
@@ -94,9 +99,14 @@ impl NetworkConditions {
         self.drop_messages((from, to), (source, destination));
     }
 
-    /// Whether a fault drops the messages between two machines in some direction.
-    pub(super) fn has_fault(&self, a: usize, b: usize) -> bool {
-        self.faults.contains(&(a, b)) || self.faults.contains(&(b, a))
+    /// The network as packets find it, without its machines.
+    pub(super) fn underlay(&self) -> Underlay {
+        Underlay {
+            cuts: self.faults.clone(),
+            round_trips: self.round_trips.clone(),
+            loss: self.links.loss,
+            ..Underlay::default()
+        }
     }
 
     /// Sets the pairs that lack a relay.

@@ -1,6 +1,7 @@
 //! Packets: checks which container receives them.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, ensure};
 use gossip::View;
@@ -8,26 +9,25 @@ use gossip::id::{MemberId, NetworkId};
 
 use super::CHECK_ALL_INTERVAL;
 use super::liveness::are_in_contact;
-use super::underlay::{Links, Sender, Underlay};
+use crate::cluster::underlay::{Endpoint, Links, Underlay};
 use crate::cluster::{Cluster, ExpectedMember, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
 /// A packet is dropped, or reaches a container of the app and type that the sender's agent expects at that address.
 pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
-    let underlay = Underlay::of(cluster);
+    let underlay = cluster.underlay();
     for (number, host, state) in cluster.agents().filter(|(number, ..)| is_sampled(cluster, *number)) {
-        let Some(machine) = underlay.machine(number) else { continue };
-        let networks: BTreeMap<NetworkId, &String> =
-            machine.networks().filter_map(|name| Some((name.parse().ok()?, name))).collect();
-        let mut senders: BTreeMap<NetworkId, Vec<Sender<'_>>> = BTreeMap::new();
-        for (network, name) in &networks {
-            let of_network = machine.members(name).filter_map(|(id, _)| underlay.sender(number, name, id));
-            senders.insert(*network, of_network.collect());
+        let mut senders: BTreeMap<NetworkId, Vec<Endpoint>> = BTreeMap::new();
+        for (name, network) in &host.kernel.state().networks {
+            let of_network = network.members.keys().filter_map(|id| underlay.endpoint(number, id));
+            senders.insert(name.parse()?, of_network.collect());
         }
-        let holders = address_holders(&state.view, |network| networks.contains_key(network));
+        let holders = address_holders(&state.view, |network| senders.contains_key(network));
         for ((network, address), holder) in holders {
             for sender in &senders[&network] {
-                let (from, Some(receiver)) = (sender.member, sender.send(address, Links::Ideal)) else {
+                let from = sender.member.as_str();
+                let Ok(Endpoint { member: receiver, .. }) = underlay.send(sender, address, Links::Ideal)
+                else {
                     continue;
                 };
                 // During a conflict, the sender may still have this address itself, so the packet stays local.
@@ -50,6 +50,15 @@ pub fn check_no_wrong_container(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn receiver_of(
+    underlay: &Underlay,
+    from: Option<&Endpoint>,
+    address: Ipv4Addr,
+    links: Links,
+) -> Option<String> {
+    Some(underlay.send(from?, address, links).ok()?.member)
+}
+
 /// Whether to check this host now. In large regions, a rotating subset of the hosts is checked.
 fn is_sampled(cluster: &Cluster, host: usize) -> bool {
     let turns = cluster.hosts.len().div_ceil(SMALL_REGION);
@@ -63,17 +72,16 @@ fn is_sampled(cluster: &Cluster, host: usize) -> bool {
 /// A link pauses without its agents or a relay. The kernels must keep the path meanwhile, and the link must carry it
 /// again once the agents are in contact.
 pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let underlay = Underlay::of(cluster);
+    let underlay = cluster.underlay();
     let mut paths = BTreeMap::new();
-    for (network, members) in members_by_network(cluster) {
-        let name = network.to_string();
+    for members in members_by_network(cluster).into_values() {
         for (from, sender) in members.iter().filter(|(_, sender)| is_steady(cluster, sender)) {
             // In large regions, check the same hosts each time, because paths are compared with those from the last
             // check.
             if sender.host >= SMALL_REGION {
                 continue;
             }
-            let sends = underlay.sender(sender.host, &name, from.as_str());
+            let sends = underlay.endpoint(sender.host, from.as_str());
             for (to, receiver) in &members {
                 if !is_steady(cluster, receiver) || may_have_expired(cluster, sender.host, receiver.host) {
                     continue;
@@ -84,7 +92,7 @@ pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
                 } else {
                     Links::Ideal
                 };
-                if sends.as_ref().and_then(|sends| sends.send(address, links)) == Some(to.as_str()) {
+                if receiver_of(&underlay, sends.as_ref(), address, links).as_deref() == Some(to.as_str()) {
                     paths.insert(pair, address);
                     continue;
                 }
@@ -179,21 +187,20 @@ pub fn check_relays(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Every member reaches every other member of its network.
 pub fn check_all_reachable(cluster: &Cluster) -> anyhow::Result<()> {
-    let underlay = Underlay::of(cluster);
-    for (network, members) in members_by_network(cluster) {
-        let name = network.to_string();
+    let underlay = cluster.underlay();
+    for members in members_by_network(cluster).into_values() {
         let running = || members.iter().filter(|(_, member)| cluster.hosts[member.host].is_running());
         for (from, sender) in running() {
-            let sends = underlay.sender(sender.host, &name, from.as_str());
+            let sends = underlay.endpoint(sender.host, from.as_str());
             for (to, receiver) in running() {
                 let address = receiver.entry.address;
-                let reached = sends.as_ref().and_then(|sends| sends.send(address, Links::Real));
+                let reached = receiver_of(&underlay, sends.as_ref(), address, Links::Real);
                 ensure!(
-                    reached == Some(to.as_str()),
+                    reached.as_deref() == Some(to.as_str()),
                     "{from} on {} sends to {address}, which is {to} on {}, but {} receives it",
                     cluster.hosts[sender.host].label(),
                     cluster.hosts[receiver.host].label(),
-                    reached.unwrap_or("no member")
+                    reached.as_deref().unwrap_or("no member")
                 );
             }
         }

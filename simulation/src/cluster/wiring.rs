@@ -1,0 +1,66 @@
+//! Which machines reach each other. Remote hosts cannot be dialled, and reach the others only while a relay is running and
+//! connected to both sides: the worst case, in which hole punching never works.
+
+use std::collections::BTreeMap;
+
+use gossip::stand_in::LinkId;
+
+use super::underlay::{Machine, Underlay};
+use super::{Cluster, HostState};
+
+impl Cluster {
+    /// Puts a machine that has never run behind NAT. Its seeds become relays.
+    pub fn make_remote(&mut self, host: usize) {
+        let seeds = self.hosts[host].config.gossip.seeds.clone();
+        for seed in self.hosts.iter_mut().filter(|other| seeds.contains(&other.address.to_string())) {
+            seed.config.relay.addresses = vec![seed.address];
+        }
+
+        let host = &mut self.hosts[host];
+        host.address = LinkId::of(&host.id).address();
+        host.config.gossip.advertise = host.address;
+        self.trace.add(format_args!("{} is remote", host.label()));
+    }
+
+    /// The machines and the network as they are now.
+    pub fn underlay(&self) -> Underlay {
+        let mut underlay = self.conditions.underlay();
+        for (number, host) in self.hosts.iter().enumerate() {
+            if matches!(host.state, HostState::Destroyed(_)) {
+                continue;
+            }
+            let machine = Machine {
+                id: host.id.clone(),
+                kernel: host.kernel.clone(),
+                agent: host.agent.as_ref().filter(|_| host.is_running()).map(|agent| agent.state.clone()),
+                is_relay: host.is_relay(),
+            };
+            underlay.machines.insert(number, machine);
+            underlay.by_address.insert(host.vtep(), number);
+        }
+        underlay
+    }
+
+    /// Lets the network follow a change of the machines or of the faults.
+    pub fn rewire(&mut self) {
+        if self.hosts.iter().any(|host| host.is_relay()) {
+            self.cut_unrelayed_pairs();
+        }
+    }
+
+    /// Cuts off the pairs that no relay connects now, and reconnects the others.
+    fn cut_unrelayed_pairs(&mut self) {
+        let underlay = self.underlay();
+        let running = Vec::from_iter(self.hosts.iter().enumerate().filter(|(_, host)| host.is_running()));
+
+        let mut cut = BTreeMap::new();
+        for &(a, one) in &running {
+            for &(b, other) in &running {
+                if a != b && (one.is_remote() || other.is_remote()) && !underlay.is_relayed(a, b) {
+                    cut.insert((a, b), (one.address, other.address));
+                }
+            }
+        }
+        self.conditions.set_unrelayed(cut);
+    }
+}
