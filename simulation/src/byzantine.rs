@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use gossip::id::{HostId, NetworkId};
+use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{HostRecord, MemberRecord, MemberState, Record};
 use gossip::testing::{MemoryWire, TamperingWire};
 use gossip::{Change, Config, Gossip, JoinAttempt, Limit, View};
@@ -116,11 +116,11 @@ impl ByzantineHost {
     }
 
     /// The host's members that stay in DNS until it is expelled. A member with a stolen ordinal loses only the ordinal.
-    pub fn listed_members(&self) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
-        let thieves = members(&self.stolen).filter(|(_, member)| member.ordinal.is_some());
+    pub fn listed_members(&self) -> impl Iterator<Item = (NetworkId, &MemberId, &MemberRecord)> {
+        let thieves = members(&self.stolen).filter(|(.., member)| member.ordinal.is_some());
         members(&self.legitimate)
             .chain(thieves)
-            .filter(|(network, _)| !self.is_expelled && self.limit().allows(*network))
+            .filter(|(network, ..)| !self.is_expelled && self.limit().allows(*network))
     }
 
     /// The version of its own records.
@@ -142,9 +142,9 @@ impl ByzantineHost {
     }
 }
 
-fn members(records: &[Record]) -> impl Iterator<Item = (NetworkId, &MemberRecord)> {
+fn members(records: &[Record]) -> impl Iterator<Item = (NetworkId, &MemberId, &MemberRecord)> {
     records.iter().filter_map(|record| match record {
-        Record::Member(network, _, member) => Some((*network, member)),
+        Record::Member(network, id, member) => Some((*network, id, member)),
         _ => None,
     })
 }

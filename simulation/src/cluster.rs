@@ -9,6 +9,7 @@ mod observer;
 mod reference_model;
 mod revoked_host;
 pub mod servers;
+mod surroundings;
 pub mod tables;
 mod timers;
 pub mod underlay;
@@ -28,6 +29,7 @@ use node::config::Thresholds;
 use node::daemon;
 use node::daemon::Environment;
 use node::dns::NoDnsSockets;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use host::{Choice, Host, HostState, SEEDS, address_of, sent_bytes};
@@ -96,6 +98,8 @@ pub struct Cluster {
     pub servers: servers::Servers,
     /// The peers that should have been removed at the last check, by host.
     pub due_removals: BTreeSet<(usize, netplumb::state::PublicKey)>,
+    /// Since when the agent on each machine has been wrong about whether packets reach a host.
+    pub misjudged_since: BTreeMap<(usize, HostId), Instant>,
     /// Each running drain, and each change to rules or stable addresses, holds a copy.
     pub pending_edits: Arc<()>,
     /// The gossip interval.
@@ -106,6 +110,8 @@ pub struct Cluster {
     thresholds: Thresholds,
     epoch_ns: u64,
     is_checked: bool,
+    /// The underlay for the agents' tasks. It stays empty with shards, which must not read each other's kernels.
+    wired: watch::Sender<Arc<underlay::Underlay>>,
     shards: Shards,
 }
 
@@ -130,11 +136,13 @@ impl Cluster {
             known_rules: tables::KnownRules::default(),
             servers: servers::Servers::default(),
             due_removals: BTreeSet::new(),
+            misjudged_since: BTreeMap::new(),
             pending_edits: Arc::default(),
             region: "simulated".parse()?,
             thresholds: plan.timers.thresholds(interval),
             epoch_ns: plan.epoch_ns,
             is_checked: plan.is_checked,
+            wired: watch::Sender::default(),
             shards,
         };
         for id in plan.hosts {
@@ -161,6 +169,7 @@ impl Cluster {
 
     /// Starts a host's agent with the current content of its disk and kernel.
     pub async fn start(&mut self, host: usize) -> anyhow::Result<()> {
+        self.connect_kernel(host);
         let region = self.region.clone();
         let shard = self.shards.of(host);
         let network = self.conditions.network.shard(shard.number);
@@ -197,6 +206,7 @@ impl Cluster {
         if is_restart || !seeds_are_known {
             self.conditions.disturb();
         }
+        self.rewire();
         Ok(())
     }
 

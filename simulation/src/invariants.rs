@@ -20,6 +20,7 @@ mod servers;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod tunnels;
 
 use std::panic::resume_unwind;
 use std::thread;
@@ -83,6 +84,7 @@ pub fn check_all(cluster: &mut Cluster) -> anyhow::Result<()> {
     servers::check_starts(cluster).context(Invariant::ServersListenFirst)?;
     servers::check_open_connections(cluster).context(Invariant::ConnectionsEndWithAddress)?;
     tables::check_rules(cluster).context(Invariant::RulesHold)?;
+    tunnels::check(cluster).context(Invariant::CallsFollowPackets)?;
     packets::check_paths(cluster).context(Invariant::PathsStay)
 }
 

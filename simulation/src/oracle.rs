@@ -11,9 +11,9 @@ use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
-use gossip::view::Host;
+use gossip::view::{Host, TunnelState};
 
-pub use self::dns::{Names, ServedNames, check_zones, names_of, served_names};
+pub use self::dns::{NameCandidate, Names, ServedNames, check_zones, names_of, served_names};
 
 /// A member of a view that is joining or ready, on a host that has not expired.
 #[derive(Clone, Copy)]
@@ -23,6 +23,27 @@ pub struct LiveMember<'v> {
     pub network: NetworkId,
     pub id: &'v MemberId,
     pub record: &'v MemberRecord,
+}
+
+/// How an agent ranks a host for new calls, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    Down,
+    Blocked,
+    WithoutAgent,
+    Normal,
+}
+
+/// An isolated agent cannot tell which hosts are dead, and takes them for up.
+pub fn reach(view: &View, host: &HostId) -> Reach {
+    let Some(host) = view.hosts.get(host) else { return Reach::Down };
+    match (host.liveness, host.tunnel) {
+        (Liveness::Dead, _) if view.isolated => Reach::Normal,
+        (Liveness::Dead | Liveness::Expired, TunnelState::Answers) => Reach::WithoutAgent,
+        (Liveness::Dead | Liveness::Expired, _) => Reach::Down,
+        (_, TunnelState::Silent) => Reach::Blocked,
+        _ => Reach::Normal,
+    }
 }
 
 /// All live members of a view.
@@ -88,6 +109,7 @@ pub fn are_equal(one: &View, other: &View) -> bool {
     let same = |((a_id, a), (b_id, b)): ((&HostId, &Host), (&HostId, &Host))| {
         a_id == b_id
             && Arc::ptr_eq(&a.records, &b.records)
+            && a.tunnel == b.tunnel
             && (a.generation, a.liveness, a.down_since) == (b.generation, b.liveness, b.down_since)
     };
     one.hosts.len() == other.hosts.len()

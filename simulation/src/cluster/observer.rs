@@ -8,6 +8,7 @@ use std::time::Duration;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
+use gossip::view::TunnelState;
 use node::agent::AgentState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -157,6 +158,7 @@ fn fingerprint(view: &View, served: &ServedNames) -> u64 {
         fingerprint.add_number(host.generation);
         fingerprint.add_number(host.version);
         fingerprint.add_number(host.liveness as u64);
+        fingerprint.add_number(host.tunnel as u64);
     }
     served.fingerprints().for_each(|zone| fingerprint.add_number(zone));
     fingerprint.0
@@ -164,8 +166,16 @@ fn fingerprint(view: &View, served: &ServedNames) -> u64 {
 
 fn describe(state: &AgentState, fingerprint: u64) -> String {
     let view = &state.view;
-    let down = view.hosts.iter().filter(|(_, host)| host.liveness != Liveness::Alive);
-    let down: Vec<String> = down.map(|(id, host)| format!("{id} {}", host.liveness.as_str())).collect();
+    let mut down = Vec::new();
+    for (id, host) in &view.hosts {
+        let tunnel = match host.tunnel {
+            TunnelState::Unknown if host.liveness == Liveness::Alive => continue,
+            TunnelState::Unknown => "",
+            TunnelState::Answers => " and answering",
+            TunnelState::Silent => " and unreachable",
+        };
+        down.push(format!("{id} {}{tunnel}", host.liveness.as_str()));
+    }
     let down = if down.is_empty() { String::new() } else { format!(" ({})", down.join(", ")) };
     format!(
         "{} of {} hosts up{down}, {} members{}{}{}{} ({fingerprint:016x})",

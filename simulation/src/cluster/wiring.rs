@@ -2,9 +2,11 @@
 //! connected to both sides: the worst case, in which hole punching never works.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use gossip::stand_in::LinkId;
 
+use super::surroundings::KernelSurroundings;
 use super::underlay::{Machine, Underlay};
 use super::{Cluster, HostState};
 
@@ -46,6 +48,19 @@ impl Cluster {
         if self.hosts.iter().any(|host| host.is_relay()) {
             self.cut_unrelayed_pairs();
         }
+        if self.has_probes() {
+            self.wired.send_replace(Arc::new(self.underlay()));
+        }
+    }
+
+    /// Whether the agents' tunnel probes are sent.
+    pub fn has_probes(&self) -> bool {
+        self.shards.of(0).number == 0
+    }
+
+    pub(super) fn connect_kernel(&self, host: usize) {
+        let surroundings = KernelSurroundings { host, underlay: self.wired.subscribe() };
+        self.hosts[host].kernel.set_surroundings(Arc::new(surroundings));
     }
 
     /// Cuts off the pairs that no relay connects now, and reconnects the others.

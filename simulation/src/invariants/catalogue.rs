@@ -34,6 +34,7 @@ pub enum Invariant {
     ServersListenFirst = 26,
     ConnectionsEndWithAddress = 27,
     LimitsHold = 28,
+    CallsFollowPackets = 29,
 }
 
 impl Invariant {
@@ -80,6 +81,9 @@ impl Invariant {
             }
             Invariant::ConnectionsEndWithAddress => {
                 "A connection is aborted once its server's address is released, and never before."
+            }
+            Invariant::CallsFollowPackets => {
+                "New calls go to the hosts that packets reach, with or without their agents."
             }
             Invariant::LimitsHold => "A limited host changes nothing outside its networks.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",

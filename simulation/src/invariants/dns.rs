@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::ensure;
-use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
+use gossip::id::MemberId;
+use gossip::record::MemberRecord;
 use node::agent::AgentState;
-use node::host::model::Entry;
 
 use super::check_each_agent;
 use crate::cluster::{Cluster, HostState};
-use crate::oracle::{Names, ServedNames, check_zones, names_of, served_names};
+use crate::oracle::{
+    NameCandidate, Names, Reach, ServedNames, address_holders, check_zones, names_of, reach, served_names,
+};
 
 /// Checks that no observer has found an incorrect zone. In small regions, observers check zones whenever a view
 /// changes.
@@ -35,39 +37,48 @@ pub fn check_served_names(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that agents serve exactly the names of the expected members on hosts that are up and not drained.
+/// Checks that agents serve exactly the names of the expected members. Those of a host without an agent depend on each
+/// agent's probes, which have a check of their own.
 pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
-    let mut entries = Vec::new();
+    let mut records = BTreeMap::new();
     for (id, member) in &cluster.model.members {
-        let host = &cluster.hosts[member.host];
-        if !matches!(host.state, HostState::Running(_) | HostState::Stopped(_)) || host.draining {
-            continue;
-        }
         // A conflict may have changed the ordinal. The member's own host knows the current one.
-        let state = host.agent_state();
-        let entry = state.as_ref().and_then(|s| s.journal.get(id)).unwrap_or(&member.entry);
-        entries.push((host.id.clone(), entry.clone()));
+        let Some(state) = cluster.hosts[member.host].agent_state() else { continue };
+        let mut record = state.journal.get(id).unwrap_or(&member.entry).record();
+        // Whether a member listens is published, but not stored.
+        let own = state.view.hosts.get(&state.here.host);
+        let published = own.and_then(|own| own.records.members.get(&(member.entry.network, id.clone())));
+        record.discovery.starting = published.is_some_and(|published| published.discovery.starting);
+        records.insert(id, record);
     }
-    let mut ordinal_holders: BTreeMap<_, (u64, HostId, MemberId)> = BTreeMap::new();
-    for (host, entry) in &entries {
-        let age = (entry.counter, host.clone(), entry.member.clone());
-        let first = ordinal_holders.entry(ordinal_of(entry)).or_insert_with(|| age.clone());
-        *first = age.min(first.clone());
+
+    // A member with a stolen ordinal loses only the ordinal.
+    let mut planted = Vec::new();
+    for (network, id, record) in cluster.byzantine_host.iter().flat_map(|host| host.listed_members()) {
+        planted.push((network, id, MemberRecord { ordinal: None, ..record.clone() }));
     }
-    let mut listed = Vec::new();
-    for (_, entry) in &entries {
-        // A chosen ordinal never changes. While another member holds it, this member gets no `n.type.app` name.
-        let holder = ordinal_holders.get(&ordinal_of(entry));
-        let is_holder = holder.is_some_and(|(.., member)| *member == entry.member);
-        listed.push((entry.network, entry.record(), entry.ordinal.filter(|_| is_holder)));
-    }
-    for (network, record) in cluster.byzantine_host.iter().flat_map(|host| host.listed_members()) {
-        listed.push((network, record.clone(), None));
-    }
-    let expected = names_of(&listed);
+
     check_each_agent(cluster, |(), _, _, state| {
+        let mut candidates = candidates(cluster, &records, state);
+        if let Some(host) = cluster.byzantine_host.as_ref().map(|host| host.id()) {
+            // It has no kernel, so it answers no probe.
+            let reach = reach(&state.view, host).max(Reach::Blocked);
+            for (network, id, record) in &planted {
+                candidates.push(NameCandidate {
+                    network: *network,
+                    host,
+                    id,
+                    record,
+                    reach,
+                    holds_address: true,
+                });
+            }
+        }
+
+        let expected = names_of(&candidates);
         for (network, zone) in &*state.zones {
-            let (served, none) = (served_names(zone), Names::new());
+            let served = served_names(zone);
+            let none = Names::new();
             let expected = expected.get(network).unwrap_or(&none);
             ensure!(served == *expected, "the zone contains {served:#?}\nexpected {expected:#?}");
         }
@@ -75,6 +86,27 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-fn ordinal_of(entry: &Entry) -> (NetworkId, AppId, ProcessType, Option<u32>) {
-    (entry.network, entry.app, entry.process.clone(), entry.ordinal)
+/// The expected members of an agent's networks. `records` has those of the running agents.
+fn candidates<'c>(
+    cluster: &'c Cluster,
+    records: &'c BTreeMap<&MemberId, MemberRecord>,
+    state: &'c AgentState,
+) -> Vec<NameCandidate<'c>> {
+    let holders = address_holders(&state.view, |network| state.zones.contains_key(network));
+    let mut candidates = Vec::new();
+    for (id, member) in &cluster.model.members {
+        let host = &cluster.hosts[member.host];
+        let network = member.entry.network;
+        let seen = holders.get(&(network, member.entry.address)).filter(|holder| holder.id == id);
+        let record = records.get(id).or(seen.map(|holder| holder.record));
+        let Some(record) = record.filter(|_| state.zones.contains_key(&network)) else { continue };
+
+        let reach = match host.state {
+            _ if host.draining => Reach::Down,
+            HostState::Running(_) => Reach::Normal,
+            _ => reach(&state.view, &host.id),
+        };
+        candidates.push(NameCandidate { network, host: &host.id, id, record, reach, holds_address: true });
+    }
+    candidates
 }

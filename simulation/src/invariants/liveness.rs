@@ -9,6 +9,7 @@ use gossip::view::RecordSource;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Host, HostState, SEEDS, SMALL_REGION};
+use crate::oracle::{Reach, reach};
 
 /// How long other hosts may take to see a host as up after it joins or a link is restored. They contact it at random,
 /// and it counts as alive only after five intervals.
@@ -169,6 +170,7 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(!view.isolated || is_alone, "{label} is isolated");
         for (_, other, _) in &agents {
             ensure!(is_up(other), "{label} does not see {} as up", other.label());
+            ensure!(reach(view, &other.id) == Reach::Normal, "{label} avoids {}", other.label());
         }
         for other in &cluster.hosts {
             let has_crashed = matches!(other.state, HostState::Crashed(_));

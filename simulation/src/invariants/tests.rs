@@ -105,6 +105,10 @@ planted! {
         an_aborted_connection_to_a_live_server: "was aborted",
         a_connection_to_a_released_address: "still connected",
     }
+    CallsFollowPackets {
+        calls_to_a_host_that_no_packet_reaches: "for Normal",
+        no_calls_to_a_host_that_answers: "for Down",
+    }
 }
 
 const HOSTS: usize = 3;

@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use gossip::View;
-use gossip::id::NetworkId;
-use gossip::liveness::Liveness;
+use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
 use node::agent::AgentState;
 use resolver::Zone;
 
-use super::{address_holders, ordinal_holders, ordinal_of};
+use super::{Reach, address_holders, live_members, reach};
 use crate::trace::Fingerprint;
 
 /// Fully qualified names with their addresses.
@@ -80,37 +79,98 @@ pub fn check_zones(state: &AgentState, served: &ServedNames) -> anyhow::Result<(
     Ok(())
 }
 
-/// The names of the ready members that hold their address, on hosts that are up and not drained. An isolated agent also
-/// serves the members of dead hosts.
-fn names_of_view(view: &View, wanted: impl Fn(&NetworkId) -> bool) -> BTreeMap<NetworkId, Names> {
-    let ordinals = ordinal_holders(view, &wanted);
-    let mut listed = Vec::new();
-    for member in address_holders(view, wanted).values() {
-        let is_served = member.liveness.is_up() || (view.isolated && member.liveness == Liveness::Dead);
-        let is_drained = view.hosts[member.host].records.host.draining;
-        if !is_served || is_drained || member.record.state != MemberState::Ready {
-            continue;
-        }
-        let ordinal = ordinal_of(*member).filter(|ordinal| ordinals[ordinal].id == member.id);
-        let ordinal = ordinal.map(|(.., ordinal)| ordinal);
-        listed.push((member.network, member.record.clone(), ordinal));
-    }
-    names_of(&listed)
+/// A member that may be in DNS.
+#[derive(Clone, Copy)]
+pub struct NameCandidate<'r> {
+    pub network: NetworkId,
+    pub host: &'r HostId,
+    pub id: &'r MemberId,
+    pub record: &'r MemberRecord,
+    /// A drained host counts as down.
+    pub reach: Reach,
+    pub holds_address: bool,
 }
 
-/// The names of these members, each with the ordinal that it holds. A drained member is left out of a name that has
-/// others.
-pub fn names_of(members: &[(NetworkId, MemberRecord, Option<u32>)]) -> BTreeMap<NetworkId, Names> {
-    let mut all = BTreeMap::<NetworkId, [Names; 2]>::new();
-    for (network, record, ordinal) in members {
-        add_names(
-            &mut all.entry(*network).or_default()[usize::from(!record.discovery.drained)],
-            *network,
-            record,
-            *ordinal,
-        );
+/// A name leads to those of its members that have the best rank.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum NameRank {
+    Blocked,
+    Unfit,
+    WithoutAgent,
+    Fit,
+}
+
+impl NameCandidate<'_> {
+    fn is_up(&self) -> bool {
+        self.reach != Reach::Down && self.record.state == MemberState::Ready
     }
-    all.into_iter().map(|(network, kinds)| (network, kinds.into_iter().flatten().collect())).collect()
+
+    fn is_leaving(&self) -> bool {
+        self.record.discovery.drained || self.record.discovery.stopping
+    }
+
+    fn rank(&self) -> NameRank {
+        match self.reach {
+            Reach::Down | Reach::Blocked => NameRank::Blocked,
+            _ if self.is_leaving() || self.record.discovery.unhealthy => NameRank::Unfit,
+            Reach::WithoutAgent => NameRank::WithoutAgent,
+            Reach::Normal => NameRank::Fit,
+        }
+    }
+}
+
+fn names_of_view(view: &View, wanted: impl Fn(&NetworkId) -> bool) -> BTreeMap<NetworkId, Names> {
+    let holders = address_holders(view, &wanted);
+    let mut candidates = Vec::new();
+    for member in live_members(view).filter(|member| wanted(&member.network)) {
+        let is_drained = view.hosts[member.host].records.host.draining;
+        candidates.push(NameCandidate {
+            network: member.network,
+            host: member.host,
+            id: member.id,
+            record: member.record,
+            reach: if is_drained { Reach::Down } else { reach(view, member.host) },
+            holds_address: holders[&(member.network, member.record.address)].id == member.id,
+        });
+    }
+    names_of(&candidates)
+}
+
+/// The names of these members.
+pub fn names_of(members: &[NameCandidate<'_>]) -> BTreeMap<NetworkId, Names> {
+    let mut claimants = BTreeMap::<_, Vec<_>>::new();
+    for member in members {
+        let record = member.record;
+        claimants
+            .entry((member.network, record.app, &record.process_type, record.ordinal))
+            .or_default()
+            .push(member);
+    }
+    let numbered = BTreeSet::from_iter(claimants.into_values().filter_map(numbered_member));
+
+    let mut all = BTreeMap::<NetworkId, BTreeMap<NameRank, Names>>::new();
+    for member in members.iter().filter(|member| member.is_up() && member.holds_address) {
+        let names = all.entry(member.network).or_default().entry(member.rank()).or_default();
+        let ordinal = member.record.ordinal.filter(|_| numbered.contains(member.id));
+        add_names(names, member.network, member.record, ordinal);
+    }
+
+    // The names of a better rank replace those of a worse one.
+    all.into_iter().map(|(network, ranks)| (network, ranks.into_values().flatten().collect())).collect()
+}
+
+/// The oldest claimant of an ordinal has its name, until it leaves and another one takes over.
+fn numbered_member<'r>(mut claimants: Vec<&NameCandidate<'r>>) -> Option<&'r MemberId> {
+    claimants.sort_by_key(|member| (member.record.counter, member.host, member.id));
+    let holder = claimants.first()?.id;
+    claimants.retain(|member| member.is_up() && (member.id == holder || member.record.discovery.takeover));
+
+    let serving = claimants.iter().find(|member| {
+        let flags = &member.record.discovery;
+        !member.is_leaving() && (member.id == holder || !(flags.starting || flags.unhealthy))
+    });
+    let leaving = claimants.iter().find(|member| member.is_leaving());
+    serving.or(leaving).or(claimants.first()).map(|member| member.id)
 }
 
 fn add_names(names: &mut Names, network: NetworkId, record: &MemberRecord, ordinal: Option<u32>) {

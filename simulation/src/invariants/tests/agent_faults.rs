@@ -223,3 +223,24 @@ pub async fn rules_that_miss_a_host(mut cluster: Cluster) -> anyhow::Result<()> 
     }
     check(&mut cluster)
 }
+
+pub async fn calls_to_a_host_that_no_packet_reaches(mut cluster: Cluster) -> anyhow::Result<()> {
+    // Without `rewire`, the probes still pass.
+    cluster.cut(0, 1);
+    check_all(&mut cluster).unwrap();
+    sleep(Duration::from_secs(11)).await;
+    check_all(&mut cluster)
+}
+
+pub async fn no_calls_to_a_host_that_answers(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.crash(1);
+    cluster.cut(0, 1);
+    cluster.rewire();
+    sleep(Duration::from_secs(10)).await;
+
+    // Without `rewire`, the probes are still lost.
+    cluster.conditions.reconnect();
+    check_all(&mut cluster).unwrap();
+    sleep(Duration::from_secs(11)).await;
+    check_all(&mut cluster)
+}

@@ -1,0 +1,84 @@
+//! Checks that agents send calls to the hosts that packets reach, and to no others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::ensure;
+use gossip::record::MemberState;
+use node::agent::AgentState;
+use tokio::time::Instant;
+
+use crate::cluster::Cluster;
+use crate::cluster::underlay::Underlay;
+use crate::oracle::{LiveMember, Reach, address_holders, reach};
+
+/// How long an agent may misjudge a host: the longest pause between probes, and two lost ones.
+const MISJUDGED_MAX: Duration = Duration::from_secs(10);
+
+pub fn check(cluster: &mut Cluster) -> anyhow::Result<()> {
+    if !cluster.has_probes() {
+        return Ok(());
+    }
+
+    let underlay = cluster.underlay();
+    let mut misjudged = BTreeMap::new();
+    for (number, host, state) in cluster.agents() {
+        if state.view.isolated || host.kernel_may_be_faulty(Instant::now()) {
+            continue;
+        }
+
+        let mut servers = BTreeMap::<_, Vec<_>>::new();
+        for holder in address_holders(&state.view, |network| state.zones.contains_key(network)).into_values()
+        {
+            if *holder.host != host.id && holder.record.state == MemberState::Ready {
+                servers.entry(holder.host).or_default().push(holder);
+            }
+        }
+
+        for (other, servers) in servers {
+            let reach = reach(&state.view, other);
+            if !is_misjudged(&underlay, number, &state, &servers, reach) {
+                continue;
+            }
+            let pair = (number, other.clone());
+            let since = cluster.misjudged_since.get(&pair).copied().unwrap_or_else(Instant::now);
+            ensure!(
+                since.max(cluster.conditions.last_disturbance()).elapsed() < MISJUDGED_MAX,
+                "{} takes {other} for {reach:?}, which all packets between them contradict",
+                host.label()
+            );
+            misjudged.insert(pair, since);
+        }
+    }
+    cluster.misjudged_since = misjudged;
+    Ok(())
+}
+
+/// Whether every pair of a local member and one of these servers contradicts `reach`.
+fn is_misjudged(
+    underlay: &Underlay,
+    host: usize,
+    state: &AgentState,
+    servers: &[LiveMember<'_>],
+    reach: Reach,
+) -> bool {
+    let mut has_pair = false;
+    for client in state.journal.live().filter(|entry| entry.state == MemberState::Ready) {
+        let Some(from) = underlay.endpoint(host, client.member.as_str()) else { return false };
+        for server in servers.iter().filter(|server| server.network == client.network) {
+            let address = server.record.address;
+            let is_right = match reach {
+                Reach::Down | Reach::Blocked => underlay.exchange(&from, address).is_err(),
+                Reach::WithoutAgent => {
+                    underlay.exchange_frames(&from, address).is_some_and(|to| to.interface().is_some())
+                }
+                Reach::Normal => underlay.exchange_frames(&from, address).is_some(),
+            };
+            if is_right {
+                return false;
+            }
+            has_pair = true;
+        }
+    }
+    has_pair
+}
