@@ -3,7 +3,9 @@
 mod byzantine_host;
 #[cfg(test)]
 mod faulty_agent;
+mod faulty_wire;
 mod host;
+pub mod machines;
 mod network_conditions;
 mod observer;
 mod reference_model;
@@ -14,7 +16,6 @@ pub mod tables;
 mod timers;
 pub mod underlay;
 mod wiring;
-mod withholding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
+use gossip::pause::PauseSwitch;
 use gossip::testing;
 use gossip::{Timings, Wire as _};
 use node::agent::AgentState;
@@ -177,7 +179,13 @@ impl Cluster {
         ensure!(host.agent.is_none(), "{} is already running", host.id);
         let identity = testing::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
-        let wire = Arc::new(withholding::WithholdingWire(wire, host.withholds_rules.clone()));
+        host.pause = PauseSwitch::default();
+        let wire = Arc::new(faulty_wire::FaultyWire {
+            wire,
+            withholds_rules: host.withholds_rules.clone(),
+            drops_pushes: host.drops_pushes.clone(),
+            pause: host.pause.clone(),
+        });
         let counters = wire.counters();
         let environment = Environment {
             links: None,
@@ -192,7 +200,7 @@ impl Cluster {
         };
         self.trace.add(format_args!("{} starts", host.label()));
         self.model.agent_starts(&host.label());
-        let starting = daemon::start(host.config.clone(), environment);
+        let starting = host.pause.clone().govern(daemon::start(host.config.clone(), environment));
         let agent = shard.within(starting).await.with_context(|| host.label())?;
         let observations = self.model.observations.clone();
         let observing =
@@ -222,6 +230,7 @@ impl Cluster {
     /// Stops a host's agent gracefully.
     pub async fn stop(&mut self, host: usize) {
         self.trace.add(format_args!("{} stops", self.hosts[host].label()));
+        machines::unpause(self, host);
         self.model.agent_ended(host);
         if let Some(agent) = self.hosts[host].agent.take() {
             agent.stop().await;
@@ -233,7 +242,7 @@ impl Cluster {
 
     /// Removes a machine and its containers permanently.
     pub fn destroy(&mut self, host: usize) {
-        if self.hosts[host].is_running() {
+        if self.hosts[host].agent.is_some() {
             self.crash(host);
         }
         self.trace.add(format_args!("{} is destroyed", self.hosts[host].label()));
@@ -429,7 +438,8 @@ impl Cluster {
 
 /// The running agent of a host.
 fn running_agent(hosts: &mut [Host], host: usize) -> anyhow::Result<&mut RunningAgent> {
-    hosts[host].agent.as_mut().with_context(|| format!("host {host} is not running"))
+    let is_running = hosts[host].is_running();
+    hosts[host].agent.as_mut().filter(|_| is_running).with_context(|| format!("host {host} is not running"))
 }
 
 #[cfg(test)]

@@ -32,6 +32,16 @@ pub enum Operation {
     RestartWithoutState(usize),
     /// Reboots the machine, which ends its containers, and starts the agent.
     Reboot(usize),
+    /// Cuts the machine's power, until its agent is started.
+    PowerOff(usize),
+    /// Stops the containers and then the agent, and turns the machine off.
+    ShutDown(usize),
+    /// Freezes an agent.
+    Pause(usize),
+    /// Wakes a frozen agent.
+    Unpause(usize),
+    /// Gives the machine a new address, and restarts its agent.
+    Renumber(usize),
     /// Removes the machine permanently.
     Destroy(usize),
     /// Removes the machine and starts an empty one with the same name.
@@ -91,6 +101,8 @@ pub enum Operation {
     Cut(usize, usize),
     /// Drops all messages between these groups of hosts. A host in no group reaches all others.
     Partition(Vec<Vec<usize>>),
+    /// Makes a host lose the changes that others push.
+    DropPushes(usize),
     /// Ends all cuts and partitions.
     Reconnect,
     /// Changes the quality of all links.

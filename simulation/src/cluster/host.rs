@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use gossip::WallClock;
 use gossip::id::{AppId, HostId, NetworkId, ProcessType, Region};
+use gossip::pause::PauseSwitch;
 use gossip::quic::LinkPlan;
 use gossip::{Counters, Identity};
 use netplumb::MemoryKernel;
@@ -82,6 +83,11 @@ pub struct Host {
     pub(crate) revoked_agent: Option<RunningAgent>,
     /// Whether some kernel operations fail.
     pub kernel_fails: bool,
+    /// Whether the changes that other hosts push are lost.
+    pub(super) drops_pushes: Arc<AtomicBool>,
+    /// When the agent last woke from a pause.
+    pub resumed_at: Option<Instant>,
+    pub(super) pause: PauseSwitch,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
     pub(super) boots: usize,
@@ -96,6 +102,8 @@ pub enum HostState {
     New,
     /// The agent is running.
     Running(Instant),
+    /// The agent is frozen.
+    Paused(Instant),
     /// The agent stopped gracefully.
     Stopped(Instant),
     /// The agent was killed.
@@ -109,6 +117,7 @@ impl fmt::Display for HostState {
         let (state, since) = match self {
             HostState::New => return f.write_str("never started"),
             HostState::Running(since) => ("running", since),
+            HostState::Paused(since) => ("paused", since),
             HostState::Stopped(since) => ("stopped", since),
             HostState::Crashed(since) => ("crashed", since),
             HostState::Destroyed(since) => ("destroyed", since),
@@ -247,6 +256,9 @@ impl Host {
             revoked_agent: None,
             kernel_fails: false,
             config,
+            drops_pushes: Arc::default(),
+            resumed_at: None,
+            pause: PauseSwitch::default(),
             agent: None,
             boots: 0,
             number,
@@ -295,17 +307,17 @@ impl Host {
         let timings = self.config.thresholds.timings;
         let limit =
             timings.map_or(Duration::MAX, |timings| timings.detection + timings.expiry + timings.retention);
-        matches!(self.state, HostState::Crashed(at) | HostState::Destroyed(at) if at.elapsed() > limit)
+        matches!(self.state, HostState::Paused(at) | HostState::Crashed(at) | HostState::Destroyed(at) if at.elapsed() > limit)
     }
 
     /// Whether the host was already dead at `time`, and still is.
     pub fn was_dead_at(&self, time: Instant) -> bool {
-        matches!(self.state, HostState::Crashed(at) | HostState::Destroyed(at) if at < time)
+        matches!(self.state, HostState::Paused(at) | HostState::Crashed(at) | HostState::Destroyed(at) if at < time)
     }
 
     /// The state of the agent. `None` if no agent is running.
     pub fn agent_state(&self) -> Option<AgentState> {
-        self.agent.as_ref().map(|running| running.state.borrow().clone())
+        self.agent.as_ref().filter(|_| self.is_running()).map(|running| running.state.borrow().clone())
     }
 
     /// How long a new agent may wait before it joins: after three starts within a minute it waits 5 s, then 10 s and so
@@ -380,7 +392,9 @@ impl Host {
     pub fn awaits_repair(&self, time: Instant) -> bool {
         // Nothing is repaired while the agent is down.
         let time = match self.state {
-            HostState::Stopped(since) | HostState::Crashed(since) => time.min(since),
+            HostState::Paused(since) | HostState::Stopped(since) | HostState::Crashed(since) => {
+                time.min(since)
+            }
             _ => time,
         };
         self.kernel_fault_at.is_some_and(|at| at + REPAIR_TIME > time)

@@ -35,6 +35,8 @@ pub struct NetworkConditions {
     link_changes: BTreeMap<(usize, usize), Instant>,
     /// The extra message delay of each slow machine.
     delayed: BTreeMap<usize, Duration>,
+    /// The machines that lose pushed changes.
+    dropping_pushes: BTreeSet<usize>,
     /// Last change of any link.
     last_change: Option<Instant>,
     /// Last time at which delayed messages could arrive.
@@ -56,6 +58,7 @@ impl NetworkConditions {
             connected_since: Some(Instant::now()),
             link_changes: BTreeMap::new(),
             delayed: BTreeMap::new(),
+            dropping_pushes: BTreeSet::new(),
             last_change: None,
             last_late_delivery: None,
             last_heavy_loss: None,
@@ -81,7 +84,7 @@ impl NetworkConditions {
 
     /// Whether any link loses, delays or reorders messages. Cut links do not count.
     pub fn have_bad_links(&self) -> bool {
-        self.links != Link::default() || !self.delayed.is_empty()
+        self.links != Link::default() || !self.delayed.is_empty() || !self.dropping_pushes.is_empty()
     }
 
     /// Whether, within the last `time`, loss was high enough for live hosts to be declared dead.
@@ -172,6 +175,15 @@ impl NetworkConditions {
         } else {
             self.network.set_slow(address, Some(delay));
             self.delayed.insert(host, delay);
+        }
+        self.all_changed();
+    }
+
+    pub(super) fn set_dropping_pushes(&mut self, host: usize, drops: bool) {
+        if drops {
+            self.dropping_pushes.insert(host);
+        } else {
+            self.dropping_pushes.remove(&host);
         }
         self.all_changed();
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::claims::was_undisturbed;
 use crate::cluster::tables::are_rules_withheld;
-use crate::cluster::{AttachResult, Cluster};
+use crate::cluster::{AttachResult, Cluster, HostState};
 
 /// Time allowed for trying five unresponsive coordinators, excluding the stabilization period of a new coordinator.
 const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
@@ -48,7 +48,15 @@ pub fn check_attaches(cluster: &mut Cluster) -> anyhow::Result<()> {
 /// The time limit starts when the host has joined. A slow disk or a failing kernel extends it.
 fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     let host = &cluster.hosts[attach.host];
+    if matches!(host.state, HostState::Paused(_)) {
+        return Duration::MAX;
+    }
+
     let written = WRITES * host.slowest_write(attach.began);
+    if let Some(resumed_at) = host.resumed_at.filter(|at| *at >= attach.began) {
+        return resumed_at - attach.began + WHOLE_CALL + CREATION + written;
+    }
+
     let joined = cluster.model.joined(&host.label()).filter(|joined| *joined <= attach.began + WHOLE_CALL);
     match joined {
         Some(joined) if !host.kernel_may_be_faulty(attach.began) => {
@@ -105,8 +113,13 @@ fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {
 /// Checks that detaches finish within their time limit.
 pub fn check_detaches(cluster: &Cluster) -> anyhow::Result<()> {
     for (host, began) in cluster.model.pending_detaches() {
+        // A pause does not count.
+        let HostState::Running(since) = cluster.hosts[host].state else { continue };
         let label = cluster.hosts[host].label();
-        ensure!(Instant::now() - began <= DETACH, "a detach on {label} is still pending after {DETACH:?}");
+        ensure!(
+            began.max(since).elapsed() <= DETACH,
+            "a detach on {label} is still pending after {DETACH:?}"
+        );
     }
     Ok(())
 }

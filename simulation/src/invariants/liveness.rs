@@ -130,7 +130,7 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
 fn dead_since(cluster: &Cluster, observer: &Host, host: &Host) -> Option<Instant> {
     let with_name = || cluster.hosts.iter().filter(|other| other.id == host.id);
     let crashes = with_name().map(|other| match other.state {
-        HostState::Crashed(at) | HostState::Destroyed(at) => Some(at),
+        HostState::Paused(at) | HostState::Crashed(at) | HostState::Destroyed(at) => Some(at),
         _ => None,
     });
     let window_end = with_name()

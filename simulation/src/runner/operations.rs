@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{KERNEL_REPAIR, Runner};
 use crate::cluster::servers::toggle_drain;
 use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
-use crate::cluster::{Choice, HostState};
+use crate::cluster::{Choice, HostState, machines};
 use crate::operation::{Disk, LinkQuality, Operation, Workload};
 
 impl Runner {
@@ -44,6 +44,12 @@ impl Runner {
                 cluster.reboot(host);
                 cluster.start(host).await?;
             }
+            Operation::PowerOff(host) => machines::power_off(cluster, host),
+            Operation::ShutDown(host) => machines::shut_down(cluster, host).await,
+            Operation::Pause(host) => machines::pause(cluster, host)?,
+            Operation::Unpause(host) => machines::unpause(cluster, host),
+            Operation::Renumber(host) => machines::renumber(cluster, host).await?,
+            Operation::DropPushes(host) => machines::drop_pushes(cluster, host, true),
             Operation::Destroy(host) => cluster.destroy(host),
             Operation::Replace(host) => {
                 cluster.destroy(host);
@@ -345,6 +351,8 @@ impl Runner {
         self.set_links(LinkQuality::Good);
         for host in 0..self.cluster.hosts.len() {
             self.cluster.delay_host(host, Duration::ZERO);
+            machines::unpause(&mut self.cluster, host);
+            machines::drop_pushes(&mut self.cluster, host, false);
             self.set_disk(host, Disk::Healthy);
             if self.cluster.hosts[host].withholds_rules.swap(false, Ordering::Relaxed) {
                 self.cluster.conditions.disturb();
