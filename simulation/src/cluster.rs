@@ -5,6 +5,7 @@ mod byzantine_host;
 mod faulty_agent;
 mod faulty_wire;
 mod host;
+mod kernel_log;
 pub mod machines;
 mod network_conditions;
 mod observer;
@@ -35,6 +36,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use host::{Choice, Host, HostState, SEEDS, address_of, sent_bytes};
+pub use kernel_log::{KernelLog, RemovedPeer};
 pub use network_conditions::NetworkConditions;
 #[cfg(test)]
 pub use reference_model::lock;

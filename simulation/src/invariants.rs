@@ -8,6 +8,7 @@ mod catalogue;
 mod claims;
 mod dns;
 mod forgeries;
+mod kernel_ops;
 mod kernels;
 mod limits;
 mod liveness;
@@ -55,6 +56,10 @@ pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     calls::check_detaches(cluster).context(Invariant::CallsEnd)?;
     members::check_moves(cluster).context(Invariant::NoConflictWithoutFaults)?;
     members::check_keys(cluster).context(Invariant::MembersStay)?;
+    kernel_ops::check_journal_first(cluster).context(Invariant::JournalFirst)?;
+    kernel_ops::check_protection(cluster).context(Invariant::NothingUnencrypted)?;
+    kernel_ops::check_retries(cluster).context(Invariant::FailuresAreRetried)?;
+    packets::check_removed_peers(cluster).context(Invariant::PathsStay)?;
     members::check_local_members(cluster).context(Invariant::MembersStay)
 }
 

@@ -119,6 +119,8 @@ pub enum Operation {
     SetDisk(usize, Disk),
     /// Makes every Nth kernel operation on a host fail. 0 disables the fault.
     FailKernelOps(usize, usize),
+    /// Makes each kernel operation on a host take this long.
+    SlowKernel(usize, Duration),
     /// Injects drift into a host's kernel.
     ChangeKernel(usize, KernelFault),
     /// Controls the Byzantine host, or checks the effect of its attacks.

@@ -183,6 +183,9 @@ impl Runner {
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
         kernels.check(&self.cluster).context(Invariant::KernelFollowsView)?;
+        for host in &mut self.cluster.hosts {
+            host.forget_faults();
+        }
         servers::connect(&mut self.cluster);
         self.cluster.trace.add("the region is quiet, and all invariants hold");
         Ok(())

@@ -22,14 +22,19 @@ use node::host::projection::{LinkUse, LocalHost};
 use node::members::attach::{AttachOptions, AttachRequest, Netns};
 use node::paths::plan::{PlanSettings, plan};
 use node::store::MemoryStore;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
+
+use super::kernel_log::KernelLog;
 
 /// MTU of every underlay, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
 /// Maximum time to repair a kernel after a fault: one audit of all networks, plus the longest backoff after an error.
 const REPAIR_TIME: Duration = Duration::from_secs(65);
+/// How long a healthy disk takes for a write.
+const WRITE_TIME: Duration = Duration::from_millis(2);
 /// Number of seed hosts. The first machines are the seeds.
 pub const SEEDS: u16 = 2;
 
@@ -88,6 +93,10 @@ pub struct Host {
     /// When the agent last woke from a pause.
     pub resumed_at: Option<Instant>,
     pub(super) pause: PauseSwitch,
+    /// The kernel's notable operations.
+    pub kernel_log: Arc<Mutex<KernelLog>>,
+    /// Whether drift was injected since the region was quiet.
+    pub has_drifted: bool,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
     pub(super) boots: usize,
@@ -230,11 +239,14 @@ impl Host {
 
     pub(super) fn new(number: u16, config: Config, epoch_ns: u64) -> Host {
         let address = config.gossip.advertise;
+        let store = MemoryStore::default();
+        store.slow_writes(WRITE_TIME);
+
         Host {
             id: config.host.clone(),
             address,
             kernel: MemoryKernel::new(config.underlay.address, UNDERLAY_MTU),
-            store: MemoryStore::default(),
+            store,
             clock: Clock { began: Instant::now(), epoch_ns, ahead_s: Arc::default() },
             state: HostState::New,
             starts: Vec::new(),
@@ -259,6 +271,8 @@ impl Host {
             drops_pushes: Arc::default(),
             resumed_at: None,
             pause: PauseSwitch::default(),
+            kernel_log: Arc::default(),
+            has_drifted: false,
             agent: None,
             boots: 0,
             number,
@@ -350,13 +364,24 @@ impl Host {
             return;
         }
         let count = AtomicUsize::new(0);
+        let log = self.kernel_log.clone();
         self.kernel.set_fault(move |_| {
             let fails = count.fetch_add(1, Ordering::Relaxed) % every == every - 1;
+            if fails {
+                log.lock().add_failure();
+            }
             fails.then(|| Error::Netlink {
                 what: "simulated fault".into(),
                 source: io::ErrorKind::Other.into(),
             })
         });
+    }
+
+    /// Makes each kernel operation take this long.
+    pub fn slow_kernel(&mut self, op_time: Duration) {
+        if std::mem::replace(&mut self.kernel_log.lock().op_time, op_time) != op_time {
+            self.kernel_fault_at = Some(Instant::now());
+        }
     }
 
     /// Fills the disk, or frees it.
@@ -368,7 +393,7 @@ impl Host {
 
     /// Delays each journal write by `time`.
     pub fn slow_writes(&mut self, time: Duration) {
-        self.store.slow_writes(time);
+        self.store.slow_writes(time.max(WRITE_TIME));
         if let Some((_, until @ None)) = self.slow_disk.last_mut() {
             *until = Some(Instant::now());
         }
@@ -380,12 +405,12 @@ impl Host {
     /// Duration of the slowest journal write since `since`.
     pub fn slowest_write(&self, since: Instant) -> Duration {
         let slow = self.slow_disk.iter().filter(|(_, until)| until.is_none_or(|until| until >= since));
-        slow.map(|(slow, _)| *slow).max().unwrap_or_default()
+        slow.map(|(slow, _)| *slow).fold(WRITE_TIME, Duration::max)
     }
 
     /// Whether a fault may still have affected the kernel at `time`.
     pub fn kernel_may_be_faulty(&self, time: Instant) -> bool {
-        self.kernel_fails || self.awaits_repair(time)
+        self.kernel_fails || !self.kernel_log.lock().op_time.is_zero() || self.awaits_repair(time)
     }
 
     /// Whether the agent may not have repaired the last fault by `time`.
@@ -400,6 +425,14 @@ impl Host {
         self.kernel_fault_at.is_some_and(|at| at + REPAIR_TIME > time)
     }
 
+    /// Ends the exceptions for past faults, once the checks of a quiet region have passed.
+    pub fn forget_faults(&mut self) {
+        if self.is_running() && !self.kernel_fails {
+            self.kernel_fault_at = None;
+            self.has_drifted = false;
+        }
+    }
+
     pub(super) fn agent_started(&mut self, agent: RunningAgent) {
         if self.awaits_repair(Instant::now()) {
             self.kernel_fault_at = Some(Instant::now());
@@ -408,6 +441,7 @@ impl Host {
             self.state_lost_at = Some(Instant::now());
         }
         self.agent = Some(agent);
+        self.kernel_log.lock().failures = 0;
         self.knows_region = false;
         self.disk_was_full = self.disk_is_full;
         self.state = HostState::Running(Instant::now());

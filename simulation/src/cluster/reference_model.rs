@@ -303,6 +303,11 @@ impl ReferenceModel {
         lock(&self.observations).joined.remove(label);
     }
 
+    /// Whether a member's address was ever in conflict.
+    pub fn had_conflict(&self, member: &ExpectedMember) -> bool {
+        lock(&self.observations).conflicts.contains_key(&(member.entry.network, member.entry.address))
+    }
+
     /// Calls `check` for every address that ever had a conflict.
     pub fn each_conflict(
         &self,

@@ -1,4 +1,4 @@
-//! What a simulated kernel is connected to: the other kernels, which answer its tunnel probes.
+//! What a simulated kernel is connected to: the other kernels, which answer its tunnel probes, and its log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +8,12 @@ use netplumb::kernel::{TunnelProbe, TunnelReply};
 use netplumb::observed::Observed;
 use netplumb::op::Op;
 use netplumb::testing::Surroundings;
+use node::store::MemoryStore;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::kernel_log::KernelLog;
 use super::underlay::Underlay;
 
 /// How often the real kernel sends a probe within its timeout.
@@ -19,6 +22,8 @@ const ATTEMPTS: u32 = 5;
 pub(super) struct KernelSurroundings {
     pub(super) host: usize,
     pub(super) underlay: watch::Receiver<Arc<Underlay>>,
+    pub(super) store: MemoryStore,
+    pub(super) log: Arc<Mutex<KernelLog>>,
 }
 
 impl Surroundings for KernelSurroundings {
@@ -27,10 +32,12 @@ impl Surroundings for KernelSurroundings {
     }
 
     fn op_time(&self) -> Duration {
-        Duration::ZERO
+        self.log.lock().op_time
     }
 
-    fn applied(&self, _: &Op, _: &Observed) {}
+    fn applied(&self, op: &Op, state: &Observed) {
+        self.log.lock().add(op, state, &self.store);
+    }
 }
 
 async fn run_probe(

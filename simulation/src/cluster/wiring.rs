@@ -59,7 +59,12 @@ impl Cluster {
     }
 
     pub(super) fn connect_kernel(&self, host: usize) {
-        let surroundings = KernelSurroundings { host, underlay: self.wired.subscribe() };
+        let surroundings = KernelSurroundings {
+            host,
+            underlay: self.wired.subscribe(),
+            store: self.hosts[host].store.clone(),
+            log: self.hosts[host].kernel_log.clone(),
+        };
         self.hosts[host].kernel.set_surroundings(Arc::new(surroundings));
     }
 

@@ -35,6 +35,9 @@ pub enum Invariant {
     ConnectionsEndWithAddress = 27,
     LimitsHold = 28,
     CallsFollowPackets = 29,
+    JournalFirst = 30,
+    NothingUnencrypted = 31,
+    FailuresAreRetried = 32,
 }
 
 impl Invariant {
@@ -84,6 +87,15 @@ impl Invariant {
             }
             Invariant::CallsFollowPackets => {
                 "New calls go to the hosts that packets reach, with or without their agents."
+            }
+            Invariant::JournalFirst => {
+                "A member's journal entry is on disk before its first kernel object exists."
+            }
+            Invariant::NothingUnencrypted => {
+                "A container has its unreachable routes for as long as it has an interface."
+            }
+            Invariant::FailuresAreRetried => {
+                "A kernel operation that has failed is retried after the backoff."
             }
             Invariant::LimitsHold => "A limited host changes nothing outside its networks.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",

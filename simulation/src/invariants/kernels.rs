@@ -12,6 +12,7 @@ use netplumb::kernel::Kernel as _;
 use netplumb::observed::{ObservedNetwork, ObservedPeer, TAP};
 use netplumb::plan::{Prune, diff};
 use netplumb::state::{PublicKey, SmallSet, Vtep};
+use node::agent::AgentState;
 use node::host::allocation::Ledger;
 use node::host::projection;
 
@@ -26,25 +27,31 @@ pub fn check_plans(cluster: &Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |last: &mut Option<(Arc<View>, Ledger)>, _, host, state| {
         let same_view = last.take().filter(|(view, _)| are_equal(view, &state.view));
         let ledger = same_view.map_or_else(|| Ledger::from_view(&state.view), |(_, ledger)| ledger);
-        // `diff` ignores whether a member is recent, so any value works here.
-        let is_recent = |_: &_| false;
-        let own = state.journal.durable();
-        let mut desired = projection::desired(&state.view, &ledger, &host.local_host(), own, is_recent);
-        // The tables depend on the past, and have checks of their own.
-        for (name, network) in &mut desired.networks {
-            Arc::make_mut(network).tables =
-                state.desired.networks.get(name).map(|own| own.tables.clone()).unwrap_or_default();
-        }
-        let owned = projection::owned_objects(state.journal.in_kernel());
-        let observed =
-            host.kernel.observe(&owned).now_or_never().context("an in-memory kernel never waits")??;
-        let is_outdated = state.view.stale || state.view.seeds_unreachable;
-        let prune = if is_outdated { Prune::LocalOnly } else { Prune::All };
-        let plan = diff(&observed, &desired, &owned, prune);
-        ensure!(plan.ops.is_empty(), "the reconciler has pending operations: {:#?}", plan.ops);
+        check_plan(host, state, &ledger)?;
         *last = Some((state.view.clone(), ledger));
         Ok(())
     })
+}
+
+/// Checks that one reconciler has nothing left to do.
+pub fn check_plan(host: &Host, state: &AgentState, ledger: &Ledger) -> anyhow::Result<()> {
+    // `diff` ignores whether a member is recent, so any value works here.
+    let is_recent = |_: &_| false;
+    let own = state.journal.durable();
+    let mut desired = projection::desired(&state.view, ledger, &host.local_host(), own, is_recent);
+    // The tables depend on the past, and have checks of their own.
+    for (name, network) in &mut desired.networks {
+        Arc::make_mut(network).tables =
+            state.desired.networks.get(name).map(|own| own.tables.clone()).unwrap_or_default();
+    }
+    let owned = projection::owned_objects(state.journal.in_kernel());
+    let observed =
+        host.kernel.observe(&owned).now_or_never().context("an in-memory kernel never waits")??;
+    let is_outdated = state.view.stale || state.view.seeds_unreachable;
+    let prune = if is_outdated { Prune::LocalOnly } else { Prune::All };
+    let plan = diff(&observed, &desired, &owned, prune);
+    ensure!(plan.ops.is_empty(), "the reconciler has pending operations: {:#?}", plan.ops);
+    Ok(())
 }
 
 /// Checks that FDB entries, neighbours and peers exist for exactly those members that hold their addresses. The

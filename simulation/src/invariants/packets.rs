@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use gossip::View;
 use gossip::id::{MemberId, NetworkId};
+use tokio::time::Instant;
 
 use super::CHECK_ALL_INTERVAL;
 use super::liveness::are_in_contact;
 use crate::cluster::underlay::{Endpoint, Links, Underlay};
-use crate::cluster::{Cluster, ExpectedMember, SMALL_REGION};
+use crate::cluster::{Cluster, ExpectedMember, HostState, RemovedPeer, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
 /// A packet is dropped, or reaches a container of the app and type that the sender's agent expects at that address.
@@ -112,6 +114,34 @@ pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// No member loses the peer of a member that it reaches, not even between two runs of [`check_paths`].
+pub fn check_removed_peers(cluster: &Cluster) -> anyhow::Result<()> {
+    let members = &cluster.model.members;
+    for host in &cluster.hosts {
+        let removed = std::mem::take(&mut host.kernel_log.lock().removed_peers);
+        if cluster.hosts.len() > SMALL_REGION {
+            continue;
+        }
+
+        for RemovedPeer { member: from, key } in removed {
+            let Some(sender) = members.get(&from) else { continue };
+            let Some((to, receiver)) = members.iter().find(|(_, of)| of.entry.public_key.0 == key.0) else {
+                continue;
+            };
+            let must_stay = cluster.model.paths.contains_key(&(from.clone(), to.clone()))
+                && [sender, receiver]
+                    .iter()
+                    .all(|end| is_steady(cluster, end) && !cluster.model.had_conflict(end))
+                && !receiver.may_change_key
+                && !may_have_expired(cluster, sender.host, receiver.host)
+                && !may_be_unreachable(cluster, sender, (to, receiver));
+            let owner = cluster.hosts[receiver.host].label();
+            ensure!(!must_stay, "{from} on {} has lost its peer {to} on {owner}", host.label());
+        }
+    }
+    Ok(())
+}
+
 /// Whether an address conflict or missing records explain a lost path.
 fn may_be_unreachable(
     cluster: &Cluster,
@@ -153,8 +183,8 @@ fn members_by_network(cluster: &Cluster) -> BTreeMap<NetworkId, Vec<(&MemberId, 
 /// Whether all of a member's objects must currently exist.
 fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     let host = &cluster.hosts[member.host];
-    let may_be_faulty = host.awaits_repair(tokio::time::Instant::now());
-    !member.leaving && member.moves == 0 && host.state_lost_at.is_none() && !may_be_faulty
+    let may_be_faulty = host.awaits_repair(Instant::now());
+    !member.leaving && member.moves == 0 && !may_be_faulty
 }
 
 /// Whether `other` may have expired in the view of `host`, or a clone of either may have published incorrect records.
@@ -162,7 +192,18 @@ fn may_have_expired(cluster: &Cluster, host: usize, other: usize) -> bool {
     let names = [&cluster.hosts[host].id, &cluster.hosts[other].id];
     let is_cloned = cluster.hosts.iter().any(|clone| clone.is_clone && names.contains(&&clone.id));
     let contact = cluster.last_contact.get(&(host, other));
-    is_cloned || host != other && contact.is_none_or(|at| at.elapsed() >= cluster.timings.expiry)
+    is_cloned
+        || host != other && contact.is_none_or(|at| at.elapsed() >= datapath_time(cluster, host, other, *at))
+}
+
+/// How long `host` keeps its peers on a host that has been silent since `contact`. Answered probes keep them for as long as
+/// the claims.
+fn datapath_time(cluster: &Cluster, host: usize, other: usize, contact: Instant) -> Duration {
+    let is_probed = cluster.has_probes()
+        && matches!(cluster.hosts[host].state, HostState::Running(since) if since <= contact)
+        && cluster.conditions.link_since(host, other).is_some_and(|since| since <= Some(contact))
+        && [host, other].iter().all(|end| !cluster.hosts[*end].is_remote());
+    cluster.timings.expiry + if is_probed { cluster.timings.retention } else { Duration::ZERO }
 }
 
 /// Every host wants links to all relays if the region has a remote host, and no link otherwise.

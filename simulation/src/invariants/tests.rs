@@ -62,6 +62,7 @@ planted! {
     DeadHostsLeaveDns { a_dead_host_that_stays_in_dns: "still sees", }
     ZonesFollowView { an_outdated_zone: "host-0", }
     PathsStay {
+        a_peer_that_is_gone_for_a_moment: "has lost its peer",
         a_path_that_loses_its_fdb_entry: "no longer reaches",
         a_link_that_does_not_return_after_a_restart: "no longer reaches",
     }
@@ -108,6 +109,15 @@ planted! {
     CallsFollowPackets {
         calls_to_a_host_that_no_packet_reaches: "for Normal",
         no_calls_to_a_host_that_answers: "for Down",
+    }
+    JournalFirst {
+        a_namespace_without_an_entry: "before its disk",
+    }
+    NothingUnencrypted {
+        routes_that_go_before_the_interface: "without unreachable routes",
+    }
+    FailuresAreRetried {
+        a_failure_without_a_retry: "has not retried",
     }
 }
 

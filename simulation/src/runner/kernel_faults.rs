@@ -17,6 +17,7 @@ impl Runner {
         let other = Vtep { address: other.vtep(), port: 4789 };
         let host = &mut self.cluster.hosts[host];
         host.kernel_fault_at = Some(Instant::now());
+        host.has_drifted = true;
         host.kernel.edit(|kernel| {
             kernel.networks.values_mut().for_each(|network| change_network(network, fault, other));
         });

@@ -172,6 +172,7 @@ impl Runner {
             Operation::WithholdRules(host) => {
                 self.cluster.hosts[*host].withholds_rules.store(true, Ordering::Relaxed)
             }
+            Operation::SlowKernel(host, time) => self.cluster.hosts[*host].slow_kernel(*time),
             Operation::Suspend(host) => self.suspend(*host),
             Operation::Resume(host) => self.resume(*host),
             Operation::SetDisk(host, disk) => self.set_disk(*host, *disk),
@@ -361,6 +362,7 @@ impl Runner {
                 self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
             }
             self.cluster.fail_kernel_ops(host, 0);
+            self.cluster.hosts[host].slow_kernel(Duration::ZERO);
         }
         self.remove_clones();
         for host in 0..self.cluster.hosts.len() {

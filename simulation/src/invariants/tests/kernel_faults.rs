@@ -6,8 +6,8 @@ use std::time::Duration;
 use gossip::id::NetworkId;
 use netplumb::kernel::Kernel as _;
 use netplumb::observed::{ObservedContainer, ObservedFabric, ObservedMember, ObservedNetwork, port_name};
-use netplumb::op::{FabricChange, Op};
-use netplumb::state::Vtep;
+use netplumb::op::{BindingChange, ContainerChange, FabricChange, Op};
+use netplumb::state::{PublicKey, Vtep};
 use netplumb::tables::Installed;
 use node::host::projection;
 use tokio::time::{Instant, sleep};
@@ -148,4 +148,47 @@ pub async fn a_peer_on_a_revoked_host(mut cluster: Cluster) -> anyhow::Result<()
     cluster.hosts[1].kernel.edit(|kernel| kernel.clone_from(&before));
     check_all(&mut cluster).unwrap();
     check_all(&mut cluster)
+}
+
+pub async fn a_namespace_without_an_entry(mut cluster: Cluster) -> anyhow::Result<()> {
+    let op = Op::Binding {
+        network: member(&mut cluster, 1).entry.network.to_string(),
+        member: "00000000000000aa".to_owned(),
+        change: BindingChange::Namespace { alias: String::new() },
+    };
+    cluster.hosts[1].kernel.apply(&op).await.unwrap();
+    check(&mut cluster)
+}
+
+/// Applies a change to the only container of host 1, and then restores the kernel.
+async fn change_briefly(cluster: &mut Cluster, change: ContainerChange) {
+    let entry = member(cluster, 1).entry.clone();
+    let network = entry.network.to_string();
+    let member = entry.member.to_string();
+    let interface = projection::owned_objects([&entry]).networks[&network][&member].interface.clone();
+
+    let kernel = &cluster.hosts[1].kernel;
+    let before = kernel.state();
+    kernel.apply(&Op::Container { network, member, interface, change }).await.unwrap();
+    kernel.edit(|kernel| kernel.clone_from(&before));
+}
+
+pub async fn routes_that_go_before_the_interface(mut cluster: Cluster) -> anyhow::Result<()> {
+    let mut routes = Default::default();
+    edit_container(&cluster, |container| routes = container.unreachable.clone());
+    change_briefly(&mut cluster, ContainerChange::RemoveUnreachableRoutes(routes)).await;
+    check(&mut cluster)
+}
+
+pub async fn a_peer_that_is_gone_for_a_moment(mut cluster: Cluster) -> anyhow::Result<()> {
+    let key = PublicKey(member(&mut cluster, 0).entry.public_key.0);
+    change_briefly(&mut cluster, ContainerChange::RemovePeers([key].into())).await;
+    check(&mut cluster)
+}
+
+pub async fn a_failure_without_a_retry(mut cluster: Cluster) -> anyhow::Result<()> {
+    edit_network(&cluster, |network| network.fabric.as_mut().unwrap().fdb.clear());
+    cluster.hosts[1].kernel_log.lock().failed_at = Some(Instant::now());
+    sleep(Duration::from_secs(2)).await;
+    check(&mut cluster)
 }
