@@ -7,6 +7,7 @@ mod faulty_wire;
 mod host;
 mod kernel_log;
 pub mod machines;
+pub mod name_servers;
 mod network_conditions;
 mod observer;
 mod reference_model;
@@ -31,7 +32,6 @@ use node::agent::AgentState;
 use node::config::Thresholds;
 use node::daemon;
 use node::daemon::Environment;
-use node::dns::NoDnsSockets;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -189,6 +189,7 @@ impl Cluster {
             pause: host.pause.clone(),
         });
         let counters = wire.counters();
+        host.name_servers = Arc::default();
         let environment = Environment {
             links: None,
             transport: wire,
@@ -197,7 +198,7 @@ impl Cluster {
             store: host.store.clone(),
             clock: host.clock.wall(),
             boot_id: host.boot_id(),
-            dns_listener: Arc::new(NoDnsSockets),
+            dns_listener: host.name_servers.clone(),
             certificates: None,
         };
         self.trace.add(format_args!("{} starts", host.label()));

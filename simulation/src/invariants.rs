@@ -12,6 +12,7 @@ mod kernel_ops;
 mod kernels;
 mod limits;
 mod liveness;
+mod lookups;
 mod members;
 mod packets;
 mod quiet_kernels;
@@ -89,6 +90,7 @@ pub fn check_all(cluster: &mut Cluster) -> anyhow::Result<()> {
     servers::check_starts(cluster).context(Invariant::ServersListenFirst)?;
     servers::check_open_connections(cluster).context(Invariant::ConnectionsEndWithAddress)?;
     tables::check_rules(cluster).context(Invariant::RulesHold)?;
+    lookups::check(cluster).context(Invariant::LookupsFollowZones)?;
     tunnels::check(cluster).context(Invariant::CallsFollowPackets)?;
     packets::check_paths(cluster).context(Invariant::PathsStay)
 }

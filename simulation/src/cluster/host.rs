@@ -28,6 +28,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::kernel_log::KernelLog;
+use super::name_servers::NameServers;
 
 /// MTU of every underlay, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
@@ -97,6 +98,8 @@ pub struct Host {
     pub kernel_log: Arc<Mutex<KernelLog>>,
     /// Whether drift was injected since the region was quiet.
     pub has_drifted: bool,
+    /// The name servers of the agent's containers.
+    pub name_servers: Arc<NameServers>,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
     pub(super) boots: usize,
@@ -273,6 +276,7 @@ impl Host {
             pause: PauseSwitch::default(),
             kernel_log: Arc::default(),
             has_drifted: false,
+            name_servers: Arc::default(),
             agent: None,
             boots: 0,
             number,

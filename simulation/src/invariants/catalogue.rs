@@ -38,6 +38,7 @@ pub enum Invariant {
     JournalFirst = 30,
     NothingUnencrypted = 31,
     FailuresAreRetried = 32,
+    LookupsFollowZones = 33,
 }
 
 impl Invariant {
@@ -96,6 +97,9 @@ impl Invariant {
             }
             Invariant::FailuresAreRetried => {
                 "A kernel operation that has failed is retried after the backoff."
+            }
+            Invariant::LookupsFollowZones => {
+                "Each container resolves the names of its own network, and no others."
             }
             Invariant::LimitsHold => "A limited host changes nothing outside its networks.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",

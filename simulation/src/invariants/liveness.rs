@@ -60,6 +60,10 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     }
     for (observer, host, state) in cluster.agents() {
         for (number, other) in cluster.hosts.iter().enumerate() {
+            if must_expect_back(cluster, observer, number) {
+                let is_up = state.view.hosts.get(&other.id).is_some_and(|seen| seen.liveness.is_up());
+                ensure!(is_up, "{} has given {} up within its restart window", host.label(), other.label());
+            }
             if !must_know(cluster, observer, number) {
                 continue;
             }
@@ -69,6 +73,21 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Whether `observer` has seen the agent of `other` stop gracefully, and the restart window is still open.
+fn must_expect_back(cluster: &Cluster, observer: usize, other: usize) -> bool {
+    let stopped = &cluster.hosts[other];
+    let HostState::Stopped(at) = stopped.state else { return false };
+    let Some(&contact) = cluster.last_contact.get(&(observer, other)) else { return false };
+
+    let was_heard = stopped.starts.last().max(stopped.resumed_at.as_ref()) < Some(&contact)
+        && cluster.hosts[observer].joined.is_some_and(|joined| joined <= contact)
+        && cluster.conditions.are_normal()
+        && cluster.conditions.last_change() < Some(contact);
+    was_heard
+        && !stopped.has_duplicate
+        && at.elapsed() + cluster.interval < cluster.timings.restart_window_max
 }
 
 /// Whether the agents of two hosts have been running and connected for long enough to know each other.
@@ -125,13 +144,16 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// When the last agent with this host's name crashed. If a graceful stop came before the crash, the result is no
+/// When the last agent with this host's name fell silent. After a graceful stop, the result is no
 /// earlier than the end of the restart window, which starts when `observer` learns of the stop.
 fn dead_since(cluster: &Cluster, observer: &Host, host: &Host) -> Option<Instant> {
     let with_name = || cluster.hosts.iter().filter(|other| other.id == host.id);
     let crashes = with_name().map(|other| match other.state {
-        HostState::Paused(at) | HostState::Crashed(at) | HostState::Destroyed(at) => Some(at),
-        _ => None,
+        HostState::Paused(at)
+        | HostState::Stopped(at)
+        | HostState::Crashed(at)
+        | HostState::Destroyed(at) => Some(at),
+        HostState::New | HostState::Running(_) => None,
     });
     let window_end = with_name()
         .filter_map(|other| other.stopped_at)

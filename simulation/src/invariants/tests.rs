@@ -58,7 +58,10 @@ planted! {
         an_attach_that_fails_without_a_fault: "failed without",
         an_attach_that_does_not_end: "more than",
     }
-    LiveHostsInDns { a_live_host_that_is_missing_in_dns: "but it is running", }
+    LiveHostsInDns {
+        a_live_host_that_is_missing_in_dns: "but it is running",
+        a_stopped_agent_that_is_taken_for_dead: "restart window",
+    }
     DeadHostsLeaveDns { a_dead_host_that_stays_in_dns: "still sees", }
     ZonesFollowView { an_outdated_zone: "host-0", }
     PathsStay {
@@ -118,6 +121,9 @@ planted! {
     }
     FailuresAreRetried {
         a_failure_without_a_retry: "has not retried",
+    }
+    LookupsFollowZones {
+        a_container_without_a_name_server: "no name server",
     }
 }
 

@@ -17,7 +17,7 @@ use crate::trace::Fingerprint;
 /// Fully qualified names with their addresses.
 pub type Names = BTreeMap<String, BTreeSet<Ipv4Addr>>;
 
-const ZONE: &str = "private-network.internal";
+pub const ZONE: &str = "private-network.internal";
 
 /// The names in an agent's zones. Each zone is read only once.
 #[derive(Default)]

@@ -244,3 +244,15 @@ pub async fn no_calls_to_a_host_that_answers(mut cluster: Cluster) -> anyhow::Re
     sleep(Duration::from_secs(11)).await;
     check_all(&mut cluster)
 }
+
+pub async fn a_container_without_a_name_server(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.hosts[1].name_servers = Arc::default();
+    check(&mut cluster)
+}
+
+pub async fn a_stopped_agent_that_is_taken_for_dead(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.crash(1);
+    cluster.hosts[1].state = HostState::Stopped(Instant::now());
+    sleep(Duration::from_secs(10)).await;
+    check(&mut cluster)
+}
