@@ -10,9 +10,11 @@ pub mod machines;
 pub mod name_servers;
 mod network_conditions;
 mod observer;
+mod promises;
 mod reference_model;
 mod revoked_host;
 pub mod servers;
+pub mod settings;
 mod surroundings;
 pub mod tables;
 mod timers;
@@ -24,14 +26,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use futures::FutureExt as _;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
 use gossip::pause::PauseSwitch;
 use gossip::testing;
 use gossip::{Timings, Wire as _};
+use netplumb::MemoryKernel;
 use node::agent::AgentState;
 use node::config::Thresholds;
 use node::daemon;
 use node::daemon::Environment;
+use node::store::MemoryStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -47,6 +52,8 @@ use crate::byzantine::ByzantineHost;
 use crate::runtime::{SHARDS, Shards};
 use crate::trace::Trace;
 use host::RunningAgent;
+use promises::Witness;
+use settings::{Setting, SettingValue};
 
 /// Maximum number of hosts in a small region, which runs on one thread and has every view checked on every change.
 /// Larger regions run on several threads and are only spot-checked.
@@ -98,14 +105,16 @@ pub struct Cluster {
     pub checked_zones: BTreeMap<usize, AgentState>,
     /// The rules that the checks have seen.
     pub known_rules: tables::KnownRules,
+    /// What calls have set.
+    pub settings: settings::Settings,
     /// The programs in the containers.
     pub servers: servers::Servers,
     /// The peers that should have been removed at the last check, by host.
     pub due_removals: BTreeSet<(usize, netplumb::state::PublicKey)>,
     /// Since when the agent on each machine has been wrong about whether packets reach a host.
     pub misjudged_since: BTreeMap<(usize, HostId), Instant>,
-    /// Each running drain, and each change to rules or stable addresses, holds a copy.
-    pub pending_edits: Arc<()>,
+    /// Each running call holds a copy.
+    running_calls: Arc<()>,
     /// The gossip interval.
     pub interval: Duration,
     /// The time limits of all hosts.
@@ -138,10 +147,11 @@ impl Cluster {
             last_contact: BTreeMap::new(),
             checked_zones: BTreeMap::new(),
             known_rules: tables::KnownRules::default(),
+            settings: settings::Settings::default(),
             servers: servers::Servers::default(),
             due_removals: BTreeSet::new(),
             misjudged_since: BTreeMap::new(),
-            pending_edits: Arc::default(),
+            running_calls: Arc::default(),
             region: "simulated".parse()?,
             thresholds: plan.timers.thresholds(interval),
             epoch_ns: plan.epoch_ns,
@@ -181,6 +191,9 @@ impl Cluster {
         ensure!(host.agent.is_none(), "{} is already running", host.id);
         let identity = testing::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
+        if host.journal_torn {
+            self.settings.lose_disk();
+        }
         host.pause = PauseSwitch::default();
         let wire = Arc::new(faulty_wire::FaultyWire {
             wire,
@@ -251,6 +264,7 @@ impl Cluster {
         self.trace.add(format_args!("{} is destroyed", self.hosts[host].label()));
         self.hosts[host].agent_ended(HostState::Destroyed(Instant::now()));
         self.model.end_all(host, EndReason::MachineDestroyed);
+        self.settings.lose_disk();
         self.conditions.disturb();
     }
 
@@ -274,6 +288,7 @@ impl Cluster {
 
     /// Deletes the state directory of a host whose agent is down.
     pub fn delete_state(&mut self, host: usize) {
+        self.settings.lose_disk();
         self.known_rules.before_loss.retain(|(of, _), _| *of != host);
         let host = &mut self.hosts[host];
         self.trace.add(format_args!("{} loses its state directory", host.label()));
@@ -333,49 +348,86 @@ impl Cluster {
         let (mut request, netns) = self.hosts[host].start_container(network, app, process, choice);
         servers::start(self, host, netns.clone(), &mut request);
         let attach = AttachCall { host, request, netns: netns.path, began: Instant::now() + delay };
-        let shard = self.shards.of(host);
-        let sender = self.model.begin_attach(&attach, shard.number);
-        let agent = running_agent(&mut self.hosts, host)?;
-        let features = agent.agent.features.clone();
-        let attaching = async move {
+        let features = self.features(host)?;
+        let sender = self.model.begin_attach(&attach, self.shards.of(host).number);
+        let witness = Witness::new(self, host, network);
+
+        self.call(host, async move {
             tokio::time::sleep_until(attach.began).await;
             let result = features.members.clone().attach(attach.request).await;
+            let promise =
+                result.as_ref().map_or(Ok(()), |(entry, spread)| witness.attached(entry, &spread.applied));
             sender.attached(result.map(|(entry, _)| entry));
-        };
-        agent.calls.spawn_on(attaching, &shard.runtime);
+            promise
+        })
+    }
+
+    /// What can be asked of a running agent.
+    pub fn features(&self, host: usize) -> anyhow::Result<Arc<daemon::Features<MemoryKernel, MemoryStore>>> {
+        let host = &self.hosts[host];
+        let running = host.agent.as_ref().filter(|_| host.is_running());
+        Ok(running.with_context(|| format!("{} is not running", host.label()))?.agent.features.clone())
+    }
+
+    /// Runs a call within a running agent. The call returns an error if it finds a promise broken.
+    pub fn call(
+        &mut self,
+        host: usize,
+        call: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        let label = self.hosts[host].label();
+        let observations = self.model.observations.clone();
+        let running = self.running_calls.clone();
+        let task = self.hosts[host].pause.clone().govern(async move {
+            if let Err(error) = call.await {
+                reference_model::lock(&observations).broken_promises.insert((Instant::now(), label), error);
+            }
+            drop(running);
+        });
+
+        running_agent(&mut self.hosts, host)?.calls.spawn_on(task.boxed(), &self.shards.of(host).runtime);
         Ok(())
+    }
+
+    /// The number of calls that have not returned.
+    pub fn pending_calls(&self) -> usize {
+        Arc::strong_count(&self.running_calls) - 1
     }
 
     /// Drains a host, or ends the drain.
     pub async fn drain(&mut self, host: usize, draining: bool) -> anyhow::Result<()> {
-        running_agent(&mut self.hosts, host)?.agent.region.set_draining(draining).await?;
+        self.features(host)?.region.set_draining(draining).await?;
         self.hosts[host].draining = draining;
         Ok(())
     }
 
     /// Asks a host to remove a dead one from the region.
     pub async fn remove_host(&mut self, host: usize, dead: usize) -> anyhow::Result<()> {
-        let dead = self.hosts[dead].id.clone();
-        running_agent(&mut self.hosts, host)?.agent.region.remove_host(dead, false).await?;
+        let id = self.hosts[dead].id.clone();
+        self.features(host)?.region.remove_host(id.clone(), false).await?;
+
+        if matches!(self.hosts[dead].state, HostState::Destroyed(_)) {
+            self.settings.settle(Setting::Removed(id), SettingValue::Flag(true));
+        }
         Ok(())
     }
 
     /// Starts to detach a member.
     pub fn detach(&mut self, id: &MemberId) -> anyhow::Result<()> {
         let Some(member) = self.model.members.get(id) else { bail!("{id} is not a member") };
-        let (host, expected) = (member.host, member.entry.clone());
-        let agent = running_agent(&mut self.hosts, host)?;
+        let host = member.host;
+        let features = self.features(host)?;
         // The member's address may have changed. Its agent knows the current one.
-        let entry = agent.agent.handle.state.borrow().journal.get(id).cloned();
-        let features = agent.agent.features.clone();
-        let shard = self.shards.of(host);
-        let sender = self.model.begin_detach(id, shard.number);
-        let detaching = async move {
-            let result = features.members.clone().detach(entry.unwrap_or(expected)).await;
+        let entry = features.handle.snapshot().journal.get(id).unwrap_or(&member.entry).clone();
+        let sender = self.model.begin_detach(id, self.shards.of(host).number);
+        let witness = Witness::new(self, host, entry.network);
+
+        self.call(host, async move {
+            let result = features.members.clone().detach(entry.clone()).await;
+            let promise = result.as_ref().map_or(Ok(()), |()| witness.detached(&entry.member));
             sender.detached(result);
-        };
-        agent.calls.spawn_on(detaching, &shard.runtime);
-        Ok(())
+            promise
+        })
     }
 
     /// Moves a host's wall clock by this number of seconds.
@@ -396,16 +448,13 @@ impl Cluster {
 
     /// Starts a key rotation for all members of a host.
     pub fn rotate_keys(&mut self, host: usize) -> anyhow::Result<()> {
-        let agent = running_agent(&mut self.hosts, host)?;
-        let features = agent.agent.features.clone();
-        let shard = self.shards.of(host);
-        let (members, sender) = self.model.begin_rotation(host, shard.number);
-        let rotating = async move {
+        let features = self.features(host)?;
+        let (members, sender) = self.model.begin_rotation(host, self.shards.of(host).number);
+        self.call(host, async move {
             let rotated = features.keys.rotate(members).await.into_iter();
             sender.keys_rotated(rotated.map(|(member, key)| (member, key.err())).collect());
-        };
-        agent.calls.spawn_on(rotating, &shard.runtime);
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Kills a member's container.

@@ -19,6 +19,7 @@ mod quiet_kernels;
 mod removals;
 mod revocations;
 mod servers;
+mod settings;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
 pub use self::quiet_kernels::QuietKernels;
 pub use self::servers::disagree_on_a_start;
+pub use self::settings::settle_settings;
 pub use self::tables::{PORTS, have_newest_rules, waits};
 use crate::cluster::{Cluster, Host, SMALL_REGION};
 
@@ -46,6 +48,7 @@ pub const CHECK_ALL_INTERVAL: Duration = Duration::from_secs(5);
 pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.collect_results();
     dns::check_observed_zones(cluster).context(Invariant::ZonesFollowView)?;
+    cluster.model.take_broken_promise().map_or(Ok(()), Err).context(Invariant::CallsKeepPromises)?;
     claims::check_ids(cluster).context(Invariant::NoWrongContainer)?;
     forgeries::check_views(cluster).context(Invariant::NoForgedRecords)?;
     limits::check(cluster).context(Invariant::LimitsHold)?;
@@ -107,6 +110,7 @@ pub fn check_quiet(cluster: &mut Cluster) -> anyhow::Result<()> {
     kernels::check_entries(cluster).context(Invariant::KernelFollowsView)?;
     kernels::check_leftovers(cluster).context(Invariant::NothingLeft)?;
     tables::check_complete(cluster).context(Invariant::TablesFollowView)?;
+    settings::check(cluster).context(Invariant::SettingsStay)?;
     servers::check_hanging_connections(cluster).context(Invariant::ConnectionsEndWithAddress)?;
     packets::check_relays(cluster).context(Invariant::AllMembersReachable)?;
     packets::check_all_reachable(cluster).context(Invariant::AllMembersReachable)

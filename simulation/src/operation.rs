@@ -79,6 +79,8 @@ pub enum Operation {
     KillContainer(usize, usize),
     /// Drains a member of a host, by its index, or undoes that if it is drained.
     ToggleDrain(usize, usize),
+    /// Reports whether the health check of a host's member, by its index, passes.
+    SetHealth(usize, usize, bool),
     /// Detaches all members of a network and attaches the same number on the same hosts.
     Redeploy(usize),
     /// Gives all members of a host new keys.

@@ -4,7 +4,6 @@ mod byzantine_steps;
 mod kernel_faults;
 mod operations;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -186,6 +185,7 @@ impl Runner {
         for host in &mut self.cluster.hosts {
             host.forget_faults();
         }
+        invariants::settle_settings(&self.cluster);
         servers::connect(&mut self.cluster);
         self.cluster.trace.add("the region is quiet, and all invariants hold");
         Ok(())
@@ -205,7 +205,7 @@ impl Runner {
 
     fn check_quiet(&mut self) -> anyhow::Result<()> {
         self.cluster.collect_results();
-        let pending = self.cluster.model.pending_calls() + Arc::strong_count(&self.cluster.pending_edits) - 1;
+        let pending = self.cluster.pending_calls();
         if pending > 0 {
             return Err(anyhow::anyhow!("calls still pending: {pending}").context(Invariant::CallsEnd));
         }

@@ -100,6 +100,8 @@ pub struct Host {
     pub has_drifted: bool,
     /// The name servers of the agent's containers.
     pub name_servers: Arc<NameServers>,
+    /// Is replaced at each fault of the kernel, so that running calls notice it.
+    pub kernel_intact: Arc<()>,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
     pub(super) boots: usize,
@@ -277,6 +279,7 @@ impl Host {
             kernel_log: Arc::default(),
             has_drifted: false,
             name_servers: Arc::default(),
+            kernel_intact: Arc::default(),
             agent: None,
             boots: 0,
             number,
@@ -367,6 +370,7 @@ impl Host {
             self.kernel.clear_fault();
             return;
         }
+        self.kernel_intact = Arc::default();
         let count = AtomicUsize::new(0);
         let log = self.kernel_log.clone();
         self.kernel.set_fault(move |_| {

@@ -140,6 +140,8 @@ pub struct Observations {
     pub(crate) conflicts: BTreeMap<(NetworkId, Ipv4Addr), Conflict>,
     /// Fingerprints of views whose zones were checked.
     pub(super) checked_views: BTreeSet<u64>,
+    /// The promises that calls have broken, by time and host.
+    pub(super) broken_promises: BTreeMap<(Instant, String), anyhow::Error>,
     /// Wrong zones, by time and host.
     pub(super) wrong_zones: BTreeMap<(Instant, String), anyhow::Error>,
 }
@@ -292,6 +294,12 @@ impl ReferenceModel {
     /// Returns and removes the first wrong zone that an observer has found, with its host.
     pub fn take_wrong_zone(&self) -> Option<(String, anyhow::Error)> {
         lock(&self.observations).wrong_zones.pop_first().map(|((_, host), error)| (host, error))
+    }
+
+    /// Returns and removes the first promise that a call has broken.
+    pub fn take_broken_promise(&self) -> Option<anyhow::Error> {
+        let ((_, host), error) = lock(&self.observations).broken_promises.pop_first()?;
+        Some(error.context(format!("a call to {host} has returned")))
     }
 
     /// When a host's agent joined.

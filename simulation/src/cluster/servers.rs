@@ -8,10 +8,17 @@ use gossip::id::{AppId, MemberId, NetworkId};
 use netplumb::sockets::Listener;
 use netplumb::state::NetnsRef;
 use netplumb::tables::IpProtocol;
+use node::host::model::ItemId;
 use node::members::attach::{AttachRequest, Balance};
 use node::members::{DRAIN_TIMEOUT, DrainOptions};
 
-use super::{Cluster, running_agent};
+use super::Cluster;
+use super::promises::Witness;
+use super::settings::{Setting, SettingValue};
+
+/// `warren drain` without options.
+pub const DRAIN: DrainOptions =
+    DrainOptions { timeout: DRAIN_TIMEOUT, requires_successor: false, awaits_log_streams: false, ttl_s: 30 };
 
 /// What the checks need to know about the containers' programs.
 #[derive(Default)]
@@ -55,29 +62,53 @@ pub(super) fn start(cluster: &mut Cluster, host: usize, netns: NetnsRef, request
 
 /// Starts to drain a member, or to undo that if it is drained.
 pub fn toggle_drain(cluster: &mut Cluster, host: usize, member: &MemberId) -> anyhow::Result<()> {
-    let features = running_agent(&mut cluster.hosts, host)?.agent.features.clone();
+    let features = cluster.features(host)?;
     let Some(entry) = features.handle.snapshot().journal.get(member).cloned() else { return Ok(()) };
-    let pending = cluster.pending_edits.clone();
-    let draining = async move {
-        let (is_drained, containers) = (entry.discovery.drained, [vec![entry]]);
-        let members = &features.members;
-        drop((
-            pending,
-            if is_drained {
-                members.undrain(&containers).await
-            } else {
-                let options = DrainOptions {
-                    timeout: DRAIN_TIMEOUT,
-                    requires_successor: false,
-                    awaits_log_streams: false,
-                    ttl_s: 1,
-                };
-                members.drain(&containers, options).await
-            },
-        ));
-    };
-    running_agent(&mut cluster.hosts, host)?.calls.spawn_on(draining, &cluster.shards.of(host).runtime);
-    Ok(())
+    let witness = Witness::new(cluster, host, entry.network);
+    let settings = cluster.settings.clone();
+    let setting = Setting::Drained(member.clone());
+    let drains = !entry.discovery.drained;
+    settings.ask(&setting, SettingValue::Flag(drains));
+
+    cluster.call(host, async move {
+        let containers = [vec![entry.clone()]];
+        let result = if drains {
+            features.members.drain(&containers, DRAIN).await
+        } else {
+            features.members.undrain(&containers).await
+        };
+
+        let Ok(outcomes) = result else { return Ok(()) };
+        let is_only_call = settings.confirm(&setting);
+        if drains && is_only_call {
+            witness.drained(&entry, &outcomes[0].confirmations)?;
+        }
+        Ok(())
+    })
+}
+
+/// Starts to report the result of a member's health check, as its runtime would.
+pub fn set_health(
+    cluster: &mut Cluster,
+    host: usize,
+    member: MemberId,
+    is_healthy: bool,
+) -> anyhow::Result<()> {
+    let handle = cluster.features(host)?.handle.clone();
+    let settings = cluster.settings.clone();
+    let setting = Setting::Unhealthy(member.clone());
+    settings.ask(&setting, SettingValue::Flag(!is_healthy));
+
+    cluster.call(host, async move {
+        let item = ItemId::Member(member.clone());
+        let reporting = handle.change(move |local| {
+            local.journal_mut().change(&member, |entry| entry.discovery.unhealthy = !is_healthy).is_some()
+        });
+        if reporting.await.unwrap_or(false) && handle.wait_for_disk(item).await.is_ok() {
+            settings.confirm(&setting);
+        }
+        Ok(())
+    })
 }
 
 /// In a quiet region, connects each member that has no connection to the next one of its network.

@@ -10,7 +10,9 @@ use node::host::model::{Item, ItemFile, ItemId};
 use node::host::policy::{Policy, PolicyEdit, RuleMode, Rulebook};
 use node::networks::NetworkChange;
 
-use super::{Cluster, running_agent};
+use super::Cluster;
+use super::promises::Witness;
+use super::settings::{Setting, SettingValue};
 use crate::operation::RulesLoss;
 
 /// The rules that agents had at the checks so far.
@@ -31,24 +33,46 @@ pub fn edit_rules(
     network: NetworkId,
     edit: PolicyEdit,
 ) -> anyhow::Result<()> {
-    let agent = running_agent(&mut cluster.hosts, host)?;
-    let (features, key) =
-        (agent.agent.features.clone(), gossip::testing::authority(&cluster.region).key().clone());
-    let pending = cluster.pending_edits.clone();
-    let editing = async move { drop((pending, features.rules.edit(network.into(), edit, key).await)) };
-    agent.calls.spawn_on(editing, &cluster.shards.of(host).runtime);
-    Ok(())
+    let features = cluster.features(host)?;
+    let key = gossip::testing::authority(&cluster.region).key().clone();
+    let before =
+        features.handle.snapshot().journal.host.rules.policy(network).map_or(0, |policy| policy.version());
+    let witness = Witness::new(cluster, host, network);
+
+    let mut changes = BTreeMap::new();
+    for rule in edit.allow.union(&edit.withdraw) {
+        changes.insert(Setting::Rule(network, rule.clone()), SettingValue::Flag(edit.allow.contains(rule)));
+    }
+    if let Some(mode) = edit.mode {
+        changes.insert(Setting::Mode(network), SettingValue::Mode(mode));
+    }
+    let settings = cluster.settings.clone();
+    for (setting, value) in &changes {
+        settings.ask(setting, *value);
+    }
+
+    cluster.call(host, async move {
+        let Ok(confirmations) = features.rules.edit(network.into(), edit, key).await else { return Ok(()) };
+        for setting in changes.keys() {
+            settings.confirm(setting);
+        }
+        witness.edited_rules(network, before, &confirmations)
+    })
 }
 
-/// Starts to turn stable addresses on or off. That fails on a host without members in the network.
+/// Starts to turn stable addresses on or off.
 pub fn set_balance(cluster: &mut Cluster, host: usize, network: NetworkId, on: bool) -> anyhow::Result<()> {
-    let agent = running_agent(&mut cluster.hosts, host)?;
-    let (features, change) =
-        (agent.agent.features.clone(), NetworkChange { balance: Some(on), ..NetworkChange::default() });
-    let pending = cluster.pending_edits.clone();
-    let changing = async move { drop((pending, features.networks.update(network.into(), change).await)) };
-    agent.calls.spawn_on(changing, &cluster.shards.of(host).runtime);
-    Ok(())
+    let features = cluster.features(host)?;
+    let change = NetworkChange { balance: Some(on), ..NetworkChange::default() };
+    let settings = cluster.settings.clone();
+    settings.ask(&Setting::Balance(network), SettingValue::Flag(on));
+
+    cluster.call(host, async move {
+        if features.networks.update(network.into(), change).await.is_ok() {
+            settings.confirm(&Setting::Balance(network));
+        }
+        Ok(())
+    })
 }
 
 /// Harms the files of a host whose agent is down, if it has all of them.
@@ -63,6 +87,7 @@ pub fn lose_rules(cluster: &mut Cluster, host: usize, loss: RulesLoss) -> anyhow
         cluster.known_rules.by_version.insert((host, policy.network, policy.version()), policy.clone());
         cluster.known_rules.before_loss.insert((host, policy.network), policy.version());
     }
+    cluster.settings.lose_disk();
     match loss {
         RulesLoss::Damage(count) => files.into_iter().take(count).for_each(|file| store.damage(file)),
         RulesLoss::Delete(count) => files.iter().take(count).for_each(|file| store.delete(file)),
@@ -79,11 +104,11 @@ pub fn replace_lost_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
     let lost = books
         .iter()
         .find_map(|(host, book)| Some((*host, book.policies().find(|policy| policy.is_lost())?.network)));
-    let Some((host, network)) = lost.filter(|_| is_final && Arc::strong_count(&cluster.pending_edits) == 1)
-    else {
+    let Some((host, network)) = lost.filter(|_| is_final && cluster.pending_calls() == 0) else {
         return Ok(());
     };
     cluster.trace.add(format_args!("the lost rules of {network} are replaced on host {host}"));
+    cluster.settings.close(network);
     edit_rules(cluster, host, network, PolicyEdit { replaces: true, ..PolicyEdit::default() })
 }
 

@@ -39,6 +39,8 @@ pub enum Invariant {
     NothingUnencrypted = 31,
     FailuresAreRetried = 32,
     LookupsFollowZones = 33,
+    CallsKeepPromises = 34,
+    SettingsStay = 35,
 }
 
 impl Invariant {
@@ -100,6 +102,12 @@ impl Invariant {
             }
             Invariant::LookupsFollowZones => {
                 "Each container resolves the names of its own network, and no others."
+            }
+            Invariant::CallsKeepPromises => {
+                "When a call returns, its change is on disk, and in force on the hosts that confirmed it."
+            }
+            Invariant::SettingsStay => {
+                "In a quiet region, rules, drains and other settings are as the last calls left them."
             }
             Invariant::LimitsHold => "A limited host changes nothing outside its networks.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",

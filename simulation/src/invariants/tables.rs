@@ -230,7 +230,8 @@ pub fn check_complete(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-/// The destinations of each stable address that has members. None is drained, and none is starting unless all are.
+/// The destinations of each stable address that has members. None is drained, and none is starting or unhealthy
+/// unless all are.
 fn expected_destinations(
     cluster: &Cluster,
     balanced: &BTreeSet<NetworkId>,
@@ -259,7 +260,8 @@ fn expected_destinations(
         if is_wanted || is_never_labelled {
             let kinds = all.entry((origin.network, stable_address(origin))).or_default();
             let serves = is_wanted && !is_host_drained && !record.discovery.drained;
-            kinds[usize::from(record.discovery.starting)].extend(serves.then_some(record.address));
+            kinds[usize::from(record.discovery.starting || record.discovery.unhealthy)]
+                .extend(serves.then_some(record.address));
         }
     }
     all.into_iter()

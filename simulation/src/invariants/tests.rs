@@ -125,6 +125,13 @@ planted! {
     LookupsFollowZones {
         a_container_without_a_name_server: "no name server",
     }
+    CallsKeepPromises {
+        a_drain_that_is_confirmed_early: "before it has arrived",
+        an_attach_that_misses_the_disk: "not ready on disk",
+    }
+    SettingsStay {
+        a_change_that_is_undone: "not one of",
+    }
 }
 
 const HOSTS: usize = 3;

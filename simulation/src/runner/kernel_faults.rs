@@ -18,6 +18,7 @@ impl Runner {
         let host = &mut self.cluster.hosts[host];
         host.kernel_fault_at = Some(Instant::now());
         host.has_drifted = true;
+        host.kernel_intact = Default::default();
         host.kernel.edit(|kernel| {
             kernel.networks.values_mut().for_each(|network| change_network(network, fault, other));
         });

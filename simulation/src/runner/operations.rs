@@ -10,7 +10,7 @@ use node::host::policy::{PolicyEdit, RuleStanding, parse_rules};
 use tokio::time::Instant;
 
 use super::{KERNEL_REPAIR, Runner};
-use crate::cluster::servers::toggle_drain;
+use crate::cluster::servers::{set_health, toggle_drain};
 use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
 use crate::cluster::{Choice, HostState, machines};
 use crate::operation::{Disk, LinkQuality, Operation, Workload};
@@ -116,6 +116,10 @@ impl Runner {
                 self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
                 let member = self.member(host, index)?;
                 toggle_drain(&mut self.cluster, host, &member)?;
+            }
+            Operation::SetHealth(host, index, is_healthy) => {
+                let member = self.member(host, index)?;
+                set_health(&mut self.cluster, host, member, is_healthy)?;
             }
             Operation::Redeploy(network) => self.redeploy(network)?,
             Operation::RotateKeys(host) => self.cluster.rotate_keys(host)?,

@@ -8,11 +8,12 @@ use gossip::view::Host;
 use node::agent::AgentState;
 use node::error::{Error, ErrorKind};
 use node::host::model::ItemId;
+use node::networks::NetworkChange;
 use node::store::Store as _;
 use tokio::time::{Instant, sleep};
 
 use super::{REMOTE, attach, check, member, pass, use_tables};
-use crate::cluster::{AttachResult, COOL_DOWN, Cluster, ExpectedMember, HostState, lock};
+use crate::cluster::{AttachResult, COOL_DOWN, Cluster, ExpectedMember, HostState, lock, servers};
 use crate::invariants::{check_all, check_cooled_down, check_quiet};
 
 fn other_id() -> MemberId {
@@ -254,5 +255,29 @@ pub async fn a_stopped_agent_that_is_taken_for_dead(mut cluster: Cluster) -> any
     cluster.crash(1);
     cluster.hosts[1].state = HostState::Stopped(Instant::now());
     sleep(Duration::from_secs(10)).await;
+    check(&mut cluster)
+}
+
+pub async fn a_drain_that_is_confirmed_early(mut cluster: Cluster) -> anyhow::Result<()> {
+    let _outdated = cluster.falsify(1, |_| ()).await;
+    let id = member(&mut cluster, 0).entry.member.clone();
+    servers::toggle_drain(&mut cluster, 0, &id).unwrap();
+    sleep(Duration::from_secs(3)).await;
+    check(&mut cluster)
+}
+
+pub async fn an_attach_that_misses_the_disk(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.hosts[0].store = Default::default();
+    attach(&mut cluster, 0, NetworkId::random());
+    sleep(Duration::from_secs(1)).await;
+    check(&mut cluster)
+}
+
+pub async fn a_change_that_is_undone(mut cluster: Cluster) -> anyhow::Result<()> {
+    use_tables(&mut cluster).await;
+    let network = member(&mut cluster, 0).entry.network;
+    let off = NetworkChange { balance: Some(false), ..NetworkChange::default() };
+    cluster.features(1).unwrap().networks.update(network.into(), off).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
     check(&mut cluster)
 }
