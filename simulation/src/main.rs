@@ -111,7 +111,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         None => {
             let duration = Duration::from_secs(arguments.virtual_seconds);
             runner.planned = duration;
-            random::run(&mut runner, &mut rng, duration).await
+            random::run(&mut runner, &mut rng, duration, &mut Default::default()).await
         }
     };
     runner.progress.end();

@@ -18,6 +18,11 @@ pub enum Operation {
     /// Ends all faults and starts the agents of all machines that are down.
     Heal,
 
+    /// Puts a host that has never run behind NAT.
+    MakeRemote(usize),
+    /// From now on, some servers are slow to listen. If set, some containers of the second app ask for a stable address.
+    VaryServers(bool),
+
     /// Starts a host's agent.
     Start(usize),
     /// Stops an agent gracefully.
@@ -30,6 +35,8 @@ pub enum Operation {
     RestartIsolated(usize),
     /// Like [`Operation::Restart`], with an empty state directory.
     RestartWithoutState(usize),
+    /// The same, but only if other hosts can give it back all its members.
+    LoseRecoverableState(usize),
     /// Reboots the machine, which ends its containers, and starts the agent.
     Reboot(usize),
     /// Cuts the machine's power, until its agent is started.
@@ -68,11 +75,13 @@ pub enum Operation {
     /// at the given offset.
     AttachEverywhere(usize, usize),
     /// Attaches one container on each of these hosts, each after a delay.
-    AttachDelayed(Vec<(usize, Workload, Duration)>),
+    AttachDelayed(Vec<DelayedAttach>),
     /// Attaches a container with a chosen ordinal.
     AttachWithOrdinal(usize, Workload, u32),
     /// Attaches a container with a chosen address, given by its last byte.
     AttachWithAddress(usize, Workload, u8),
+    /// Attaches a container on the first host that takes over the ordinal of the second host's member with this index.
+    TakeOver(usize, usize, usize),
     /// Detaches a member of a host, by its index.
     Detach(usize, usize),
     /// Kills the container of a member, by its index on the host.
@@ -83,9 +92,15 @@ pub enum Operation {
     SetHealth(usize, usize, bool),
     /// Detaches all members of a network and attaches the same number on the same hosts.
     Redeploy(usize),
+    /// Detaches all members of a network.
+    DetachAll(usize),
     /// Gives all members of a host new keys.
     RotateKeys(usize),
 
+    /// Creates a network on a host, with a subnet of this prefix length.
+    CreateNetwork(usize, usize, u8),
+    /// Removes a network without members, on a host.
+    RemoveNetwork(usize, usize),
     /// Turns a network's stable addresses on or off, on a host.
     SetBalance(usize, usize, bool),
     /// Sets the mode of a network's rules, on a host.
@@ -93,6 +108,8 @@ pub enum Operation {
     /// Allows one workload to connect to a port of another, or withdraws that rule if the host has it. A rule for a web
     /// workload covers its whole app.
     ToggleRule(usize, Workload, Workload, u16),
+    /// Withdraws the first rule of a network that a host has, if any.
+    WithdrawRule(usize, usize),
 
     /// Kills an agent, and harms its stored rules.
     LoseRules(usize, RulesLoss),
@@ -134,6 +151,8 @@ pub enum Operation {
     ExpectWithoutRules(usize),
     /// Checks the number of members of a network.
     ExpectMembers(usize, usize),
+    /// Checks that no agent lists a network.
+    ExpectNoNetwork(usize),
     /// Checks how many attaches have failed since the start.
     ExpectFailedAttaches(RangeInclusive<usize>),
     /// Checks that all members still have their first address and ordinal.
@@ -142,6 +161,17 @@ pub enum Operation {
     ExpectMoves(usize),
     /// Checks how many times members changed their key.
     ExpectKeyChanges(usize),
+}
+
+/// An attach that begins later.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DelayedAttach {
+    /// The host.
+    pub host: usize,
+    /// What the container runs.
+    pub workload: Workload,
+    /// The time until it begins.
+    pub delay: Duration,
 }
 
 /// A scenario step that involves the Byzantine host. When that host is a coordinator, it always sends false responses.
@@ -287,6 +317,7 @@ impl Operation {
                 | Operation::ExpectMembers(..)
                 | Operation::ExpectFailedAttaches(_)
                 | Operation::ExpectWithoutRules(_)
+                | Operation::ExpectNoNetwork(_)
                 | Operation::ExpectNoMoves
                 | Operation::ExpectMoves(_)
                 | Operation::ExpectKeyChanges(_)

@@ -74,13 +74,6 @@ impl Runner {
         }
     }
 
-    /// From now on, some servers are slow to listen, and some containers of the second app may have a stable address of
-    /// their own.
-    pub fn vary_servers(&mut self, has_labels: bool) {
-        self.cluster.servers.are_uneven = true;
-        self.cluster.servers.labelled_app = has_labels.then_some(self.apps[1]);
-    }
-
     /// Runs several operations.
     pub async fn run_all(&mut self, operations: impl IntoIterator<Item = Operation>) -> anyhow::Result<()> {
         for operation in operations {

@@ -147,6 +147,8 @@ pub enum Choice {
     None,
     /// The ordinal.
     Ordinal(u32),
+    /// The ordinal of another member.
+    Takeover(u32),
     /// The address, by its last byte.
     Address(u8),
 }
@@ -479,11 +481,17 @@ impl Host {
         let netns = Netns::Path(started.path.clone());
         let (ordinal, address) = match choice {
             Choice::None => (None, None),
-            Choice::Ordinal(ordinal) => (Some(ordinal), None),
+            Choice::Ordinal(ordinal) | Choice::Takeover(ordinal) => (Some(ordinal), None),
             Choice::Address(last) => (None, Some(Ipv4Addr::new(10, 240, 0, last))),
         };
-        let options =
-            AttachOptions { app: Some(app.into()), process, ordinal, address, ..AttachOptions::new(netns) };
+        let options = AttachOptions {
+            app: Some(app.into()),
+            process,
+            ordinal,
+            takeover: matches!(choice, Choice::Takeover(_)),
+            address,
+            ..AttachOptions::new(netns)
+        };
         (AttachRequest { network: network.into(), container, options }, started)
     }
 }

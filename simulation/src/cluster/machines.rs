@@ -2,12 +2,17 @@
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use anyhow::ensure;
 use tokio::time::Instant;
 
 use super::host::UNDERLAY_MTU;
+use super::tables::are_rules_withheld;
 use super::{Cluster, HostState};
+
+/// Time for a new member's record to reach the other hosts.
+pub const SPREAD: Duration = Duration::from_secs(5);
 
 /// Freezes a running agent. Its kernel goes on carrying packets.
 pub fn pause(cluster: &mut Cluster, host: usize) -> anyhow::Result<()> {
@@ -88,4 +93,21 @@ pub fn drop_pushes(cluster: &mut Cluster, host: usize, drops: bool) {
     if cluster.hosts[host].drops_pushes.swap(drops, Ordering::Relaxed) != drops {
         cluster.conditions.set_dropping_pushes(host, drops);
     }
+}
+
+/// Whether a host can recover a lost state directory, because other hosts store the records of all its members.
+pub fn is_recoverable(cluster: &Cluster, number: usize) -> bool {
+    let host = &cluster.hosts[number];
+    let mut members = cluster.model.members.values().filter(|member| member.host == number);
+    let is_spread = members.all(|member| member.attached_at.elapsed() > SPREAD && !member.leaving);
+    let helpers = cluster
+        .agents()
+        .filter(|(other, _, state)| *other != number && state.view.hosts.contains_key(&host.id));
+    let is_undisturbed = cluster.conditions.are_normal()
+        && !are_rules_withheld(cluster)
+        && cluster.conditions.last_disturbance().elapsed() > SPREAD;
+
+    // The members' interfaces must be intact, because recovery reads the keys from them.
+    let has_interfaces = !host.kernel_may_be_faulty(Instant::now());
+    host.is_running() && is_spread && helpers.count() > 1 && is_undisturbed && has_interfaces
 }

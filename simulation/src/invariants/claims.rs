@@ -81,7 +81,7 @@ fn check_distinct(
     let same_ordinal =
         (a.app, &a.process, a.ordinal) == (b.app, &b.process, b.ordinal) && a.ordinal.is_some();
     ensure!(
-        !same_ordinal || old.leaving || (is_dead && a.ordinal_chosen),
+        !same_ordinal || a.discovery.takeover || old.leaving || (is_dead && a.ordinal_chosen),
         "ordinal {} belongs to {new_id} on {} and {old_id} on {}",
         a.ordinal.unwrap_or_default(),
         host(new),

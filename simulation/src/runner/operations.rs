@@ -13,7 +13,7 @@ use super::{KERNEL_REPAIR, Runner};
 use crate::cluster::servers::{set_health, toggle_drain};
 use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
 use crate::cluster::{Choice, HostState, machines};
-use crate::operation::{Disk, LinkQuality, Operation, Workload};
+use crate::operation::{DelayedAttach, Disk, LinkQuality, Operation, Workload};
 
 impl Runner {
     pub(super) async fn perform(&mut self, operation: &Operation) -> anyhow::Result<()> {
@@ -21,6 +21,12 @@ impl Runner {
         match *operation {
             Operation::Wait(_) | Operation::Settle | Operation::CoolDown => {}
             Operation::Heal => self.heal().await?,
+
+            Operation::MakeRemote(host) => cluster.make_remote(host),
+            Operation::VaryServers(has_labels) => {
+                cluster.servers.are_uneven = true;
+                cluster.servers.labelled_app = has_labels.then_some(self.apps[1]);
+            }
 
             Operation::Start(host) => cluster.start(host).await?,
             Operation::Stop(host) => cluster.stop(host).await,
@@ -34,7 +40,8 @@ impl Runner {
                 self.suspend(host);
                 self.cluster.start(host).await?;
             }
-            Operation::RestartWithoutState(host) => {
+            Operation::LoseRecoverableState(host) if !machines::is_recoverable(cluster, host) => {}
+            Operation::RestartWithoutState(host) | Operation::LoseRecoverableState(host) => {
                 cluster.crash(host);
                 cluster.delete_state(host);
                 cluster.start(host).await?;
@@ -65,6 +72,14 @@ impl Runner {
             Operation::Drain(host) => cluster.drain(host, true).await?,
             Operation::Undrain(host) => cluster.drain(host, false).await?,
             Operation::RemoveHost(host, dead) => cluster.remove_host(host, dead).await?,
+            Operation::CreateNetwork(host, network, prefix) => {
+                let subnet = format!("10.240.0.0/{prefix}").parse()?;
+                let admin = &cluster.features(host)?.networks;
+                admin.create(self.networks[network].into(), Some(subnet), true, Default::default()).await?;
+            }
+            Operation::RemoveNetwork(host, network) => {
+                cluster.features(host)?.networks.remove(self.networks[network].into()).await?;
+            }
             Operation::Revoke(by, host) => cluster.revoke(by, host).await?,
             _ => {
                 self.change_members(operation)?;
@@ -80,7 +95,7 @@ impl Runner {
         match *operation {
             Operation::Attach(host, workload) => self.attach(host, workload, Choice::None)?,
             Operation::AttachDelayed(ref attaches) => {
-                for (host, workload, delay) in attaches {
+                for DelayedAttach { host, workload, delay } in attaches {
                     self.attach_after(*host, *workload, Choice::None, *delay)?;
                 }
             }
@@ -121,6 +136,18 @@ impl Runner {
                 let member = self.member(host, index)?;
                 set_health(&mut self.cluster, host, member, is_healthy)?;
             }
+            Operation::TakeOver(host, of, index) => {
+                let old = self.cluster.model.members[&self.member(of, index)?].entry.clone();
+                let choice = Choice::Takeover(old.ordinal.unwrap_or(1));
+                self.cluster.attach(host, old.network, old.app, old.process, choice, Duration::ZERO)?;
+            }
+            Operation::DetachAll(network) => {
+                for (id, member) in self.cluster.model.members.clone() {
+                    if member.entry.network == self.networks[network] {
+                        self.cluster.detach(&id)?;
+                    }
+                }
+            }
             Operation::Redeploy(network) => self.redeploy(network)?,
             Operation::RotateKeys(host) => self.cluster.rotate_keys(host)?,
             _ => {}
@@ -140,6 +167,16 @@ impl Runner {
             Operation::SetRuleMode(host, network, mode) => {
                 let edit = PolicyEdit { mode: Some(mode), ..PolicyEdit::default() };
                 edit_rules(&mut self.cluster, host, self.networks[network], edit)
+            }
+            Operation::WithdrawRule(host, network) => {
+                let network = self.networks[network];
+                let journal = self.cluster.features(host)?.handle.snapshot().journal;
+                let Some(rule) = journal.host.rules.policy(network).and_then(|policy| policy.rules().first())
+                else {
+                    return Ok(());
+                };
+                let edit = PolicyEdit { withdraw: [rule.clone()].into(), ..PolicyEdit::default() };
+                edit_rules(&mut self.cluster, host, network, edit)
             }
             Operation::ToggleRule(host, from, to, port) => {
                 let network = self.networks[from.network];
@@ -214,6 +251,15 @@ impl Runner {
                 });
                 let without = Vec::from_iter(without.map(|(host, ..)| host));
                 ensure!(without.len() == *expected, "hosts without rules: {without:?}");
+            }
+            Operation::ExpectNoNetwork(network) => {
+                for (_, host, state) in self.cluster.agents() {
+                    ensure!(
+                        !state.view.is_in_use(self.networks[*network]),
+                        "{} still has the network",
+                        host.label()
+                    );
+                }
             }
             Operation::ExpectNoMoves => ensure!(moves() == 0, "member moves: {}", moves()),
             Operation::ExpectKeyChanges(expected) => {

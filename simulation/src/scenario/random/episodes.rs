@@ -1,0 +1,159 @@
+//! Sequences of operations that chance would hardly put together. Each begins in a quiet region.
+
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rand::rngs::SmallRng;
+
+use super::picks::{choose, with_member};
+use crate::cluster::SEEDS;
+use crate::cluster::machines::SPREAD;
+use crate::operation::Operation::{self, *};
+use crate::operation::{Disk, Workload};
+use crate::runner::Runner;
+
+pub(super) struct Episode {
+    pub(super) name: &'static str,
+    pub(super) operations: fn(&Cast, &mut SmallRng) -> Vec<Operation>,
+}
+
+pub(super) const EPISODES: &[Episode] = &[
+    Episode { name: "late-confirmation", operations: late_confirmation },
+    Episode { name: "failed-kernel-op", operations: failed_kernel_op },
+    Episode { name: "small-subnet", operations: small_subnet },
+    Episode { name: "removed-host", operations: removed_host },
+    Episode { name: "takeover", operations: takeover },
+    Episode { name: "outdated-disk", operations: outdated_disk },
+    Episode { name: "clean-restart", operations: clean_restart },
+    Episode { name: "frozen-coordinator", operations: frozen_coordinator },
+    Episode { name: "broken-pair", operations: broken_pair },
+    Episode { name: "new-address", operations: new_address },
+    Episode { name: "lost-disk", operations: lost_disk },
+];
+
+/// Two running hosts with members in one network. Neither is drained.
+pub(super) struct Cast {
+    /// The host that has the fault. It is no seed.
+    victim: usize,
+    other: usize,
+    /// That of the first member of `other`.
+    workload: Workload,
+    /// The time after which a silent host is dead on all others.
+    detection: Duration,
+}
+
+impl Cast {
+    pub(super) fn draw(runner: &Runner, rng: &mut SmallRng) -> Option<Cast> {
+        let cluster = &runner.cluster;
+        let other = with_member(runner, rng).filter(|host| !cluster.hosts[*host].draining)?;
+        let members = cluster.model.members.values();
+        let network = members.clone().find(|member| member.host == other)?.entry.network;
+
+        let victim = choose(runner, rng, |number| {
+            let host = &cluster.hosts[number];
+            let is_peer =
+                members.clone().any(|member| member.host == number && member.entry.network == network);
+            is_peer && number != other && number >= SEEDS.into() && host.is_running() && !host.draining
+        })?;
+        let detection = cluster.timings.detection + 4 * cluster.interval;
+        Some(Cast { victim, other, workload: runner.workload_of(other)?, detection })
+    }
+}
+
+fn millis(millis: u64) -> Operation {
+    Wait(Duration::from_millis(millis))
+}
+
+/// The victim is asked to confirm changes that it has not received, or that its kernel has not made.
+fn late_confirmation(&Cast { victim, other, workload, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![
+        DropPushes(victim),
+        SlowKernel(victim, Duration::from_millis(30)),
+        ToggleDrain(other, 0),
+        millis(1000),
+        Attach(other, workload),
+        millis(1000),
+        ToggleRule(other, workload, workload, 1),
+        millis(1000),
+    ]
+}
+
+fn failed_kernel_op(&Cast { victim, other, workload, .. }: &Cast, rng: &mut SmallRng) -> Vec<Operation> {
+    let change = if rng.random() { Attach(other, workload) } else { Detach(other, 0) };
+    vec![FailKernelOps(victim, 1), change, millis(300), FailKernelOps(victim, 0)]
+}
+
+/// A network with six addresses fills up, reuses addresses in cool-down, and is removed.
+fn small_subnet(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    let workload = Workload { network: 2, app: 0, worker: false };
+    vec![
+        Wait(SPREAD),
+        CreateNetwork(other, 2, 29),
+        millis(500),
+        AttachMany(victim, workload, 3),
+        millis(500),
+        DetachAll(2),
+        millis(500),
+        AttachMany(other, workload, 3),
+        millis(3000),
+        AttachMany(victim, workload, 4),
+        Settle,
+        ExpectMembers(2, 6),
+        DetachAll(2),
+        millis(1000),
+        RemoveNetwork(victim, 2),
+        Restart(other),
+        Settle,
+        ExpectNoNetwork(2),
+    ]
+}
+
+fn removed_host(&Cast { victim, other, workload, detection }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![Destroy(victim), Wait(detection), RemoveHost(other, victim), Restart(other), Attach(other, workload)]
+}
+
+fn takeover(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![TakeOver(victim, other, 0), millis(1000), ToggleDrain(other, 0), Settle, Detach(other, 0)]
+}
+
+/// The victim restarts alone, with saved records that lack one of its peers.
+fn outdated_disk(&Cast { victim, other, workload, detection }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![
+        SetDisk(victim, Disk::Full),
+        Attach(other, workload),
+        Wait(detection),
+        RestartIsolated(victim),
+        Wait(SPREAD),
+    ]
+}
+
+fn clean_restart(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![Wait(SPREAD), Stop(victim), KillContainer(victim, 0), Detach(other, 0), Wait(detection)]
+}
+
+/// The victim wakes with an outdated view, and is asked at once for what another host has taken meanwhile.
+fn frozen_coordinator(
+    &Cast { victim, other, workload, detection }: &Cast,
+    _: &mut SmallRng,
+) -> Vec<Operation> {
+    vec![
+        Pause(victim),
+        Wait(detection),
+        Attach(other, workload),
+        Wait(detection),
+        Unpause(victim),
+        Attach(victim, workload),
+    ]
+}
+
+fn broken_pair(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![Cut(victim, other), Wait(2 * detection)]
+}
+
+fn new_address(&Cast { victim, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![Renumber(victim)]
+}
+
+fn lost_disk(&Cast { victim, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![Wait(SPREAD), LoseRecoverableState(victim)]
+}
