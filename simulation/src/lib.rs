@@ -19,4 +19,5 @@ pub mod runner;
 pub mod runtime;
 pub mod scenario;
 pub mod seeds;
+pub mod source;
 pub mod trace;

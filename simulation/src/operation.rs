@@ -1,16 +1,23 @@
 //! The operations that a scenario consists of.
 
+mod bounds;
+mod text;
+
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use gossip::testing::Tampering;
 use node::host::policy::RuleMode;
+use serde::{Deserialize, Serialize};
+
+pub use self::bounds::NETWORKS_MAX;
 
 /// One step of a scenario. Hosts, networks and apps are given by number.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Operation {
     /// Lets virtual time pass.
-    Wait(Duration),
+    Wait(#[serde(with = "text")] Duration),
     /// Waits until the region is quiet and checks all invariants. Fails if that takes too long.
     Settle,
     /// Waits until all cool-downs have ended, and checks that only live members hold resources.
@@ -127,7 +134,7 @@ pub enum Operation {
     /// Changes the quality of all links.
     SetLinks(LinkQuality),
     /// Delays all messages from and to a host. 0 ends the delay.
-    DelayHost(usize, Duration),
+    DelayHost(usize, #[serde(with = "text")] Duration),
     /// Suspends a virtual machine, so that it sends and receives nothing. Its clock keeps running, because all
     /// simulated hosts share the same clock.
     Suspend(usize),
@@ -139,7 +146,7 @@ pub enum Operation {
     /// Makes every Nth kernel operation on a host fail. 0 disables the fault.
     FailKernelOps(usize, usize),
     /// Makes each kernel operation on a host take this long.
-    SlowKernel(usize, Duration),
+    SlowKernel(usize, #[serde(with = "text")] Duration),
     /// Injects drift into a host's kernel.
     ChangeKernel(usize, KernelFault),
     /// Controls the Byzantine host, or checks the effect of its attacks.
@@ -164,18 +171,20 @@ pub enum Operation {
 }
 
 /// An attach that begins later.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DelayedAttach {
     /// The host.
     pub host: usize,
     /// What the container runs.
     pub workload: Workload,
     /// The time until it begins.
+    #[serde(with = "text")]
     pub delay: Duration,
 }
 
 /// A scenario step that involves the Byzantine host. When that host is a coordinator, it always sends false responses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum ByzantineStep {
     /// Joins the region, or tries to rejoin in a new generation.
     Join,
@@ -196,13 +205,26 @@ pub enum ByzantineStep {
     /// Waits until this host reports the Byzantine host as a forger.
     ExpectNamedAsForger(usize),
     /// Waits until this gossip metric is nonzero on some host.
-    ExpectCounted(&'static str),
+    ExpectCounted(GossipMetric),
     /// Checks from now on that no view contains the Byzantine host.
     ExpectExpelled,
 }
 
+/// A metric that shows an attack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GossipMetric {
+    /// `gossip_messages_dropped_total`
+    DroppedMessages,
+    /// `records_rejected_total`
+    RejectedRecords,
+    /// `gossip_connections_rejected_total`
+    RejectedConnections,
+}
+
 /// What the Byzantine host copies from a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum StolenResource {
     /// The address.
     Address,
@@ -212,8 +234,9 @@ pub enum StolenResource {
     Key,
 }
 
-/// What a container runs: an app in a network, as `web` or `worker`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What a container runs: an app in a network, as `web` or `worker`. A file has it as `web.app0.net1`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct Workload {
     /// The network.
     pub network: usize,
@@ -224,7 +247,8 @@ pub struct Workload {
 }
 
 /// The quality of all links.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum LinkQuality {
     /// Delays of 0.3 to 1.5 ms and no loss.
     Good,
@@ -233,7 +257,7 @@ pub enum LinkQuality {
     /// Delays this share of all messages, as QUIC does when it retransmits lost packets.
     Retransmitting(f64),
     /// Delays each message by up to this duration.
-    Slow(Duration),
+    Slow(#[serde(with = "text")] Duration),
     /// Delays one in twenty messages by up to a second.
     LongTailed,
     /// Duplicates a tenth of all messages and delivers a tenth out of order.
@@ -241,7 +265,8 @@ pub enum LinkQuality {
 }
 
 /// The behaviour of a disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Disk {
     /// Every write succeeds.
     Healthy,
@@ -250,11 +275,12 @@ pub enum Disk {
     /// The next journal entry is written only in part.
     TearsWrite,
     /// Each journal write takes this long.
-    Slow(Duration),
+    Slow(#[serde(with = "text")] Duration),
 }
 
 /// What happens to this number of the files with a host's rules: the rules, their copy, and the networks that enforce.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum RulesLoss {
     /// They cannot be read.
     Damage(usize),
@@ -263,7 +289,8 @@ pub enum RulesLoss {
 }
 
 /// A change to a host's kernel objects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum KernelFault {
     /// Removes FDB entries.
     RemoveFdbEntries,

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, servers, tables};
 use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, QuietKernels};
-use crate::operation::Operation;
+use crate::operation::{NETWORKS_MAX, Operation};
 use crate::progress::Progress;
 use crate::run_log::RunLog;
 
@@ -56,7 +56,7 @@ pub struct Runner {
 impl Runner {
     /// Creates a runner for a region.
     pub fn new(cluster: Cluster) -> Runner {
-        let (networks, apps) = (0..4).map(|_| (NetworkId::random(), AppId::random())).unzip();
+        let (networks, apps) = (0..NETWORKS_MAX).map(|_| (NetworkId::random(), AppId::random())).unzip();
         let now = Instant::now();
         Runner {
             cluster,

@@ -2,6 +2,7 @@
 
 mod byzantine_host;
 pub mod random;
+pub mod script;
 mod scripts;
 
 use crate::operation::Operation;

@@ -7,7 +7,7 @@ use gossip::View;
 
 use super::Runner;
 use crate::cluster::Host;
-use crate::operation::ByzantineStep;
+use crate::operation::{ByzantineStep, GossipMetric};
 
 /// Timeout for an attack to become visible.
 const ATTACK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +40,11 @@ impl Runner {
                 self.wait_for(|hosts| sees(&hosts[by], |view| view.forgers.contains(&id))).await?;
             }
             ByzantineStep::ExpectCounted(metric) => {
+                let metric = match metric {
+                    GossipMetric::DroppedMessages => "gossip_messages_dropped_total",
+                    GossipMetric::RejectedRecords => "records_rejected_total",
+                    GossipMetric::RejectedConnections => "gossip_connections_rejected_total",
+                };
                 self.wait_for(|hosts| hosts.iter().any(|host| host.counted(metric) > 0)).await?;
             }
         }

@@ -11,7 +11,7 @@ use crate::operation::ByzantineStep::{
     Tamper, WithdrawThefts,
 };
 use crate::operation::Operation::{self, *};
-use crate::operation::{StolenResource, Workload};
+use crate::operation::{GossipMetric, StolenResource, Workload};
 
 /// Attacks that do not expose the attacker as a forger. A forger's frames would be ignored for a minute.
 const UNDETECTED: [Tampering; 4] =
@@ -58,8 +58,8 @@ fn stable_round(hosts: usize, victims: &[usize], tampering: Tampering) -> Vec<Op
     let victim = victims[random_range(..victims.len())];
     let (attacked, evidence) = match tampering {
         Tampering::Forge => (victim..victim + 1, ExpectNamedAsForger(victim)),
-        Tampering::Flood => (victim..victim + 1, ExpectCounted("gossip_messages_dropped_total")),
-        _ => (0..hosts, ExpectCounted("records_rejected_total")),
+        Tampering::Flood => (victim..victim + 1, ExpectCounted(GossipMetric::DroppedMessages)),
+        _ => (0..hosts, ExpectCounted(GossipMetric::RejectedRecords)),
     };
     let attack = attacked.map(|host| Tamper(host, tampering)).chain([evidence]).map(Byzantine).collect();
     let churn = (0..STABLE_SECONDS / 4).flat_map(|_| churn(random_range(..hosts))).collect();
@@ -97,7 +97,7 @@ fn revocation(hosts: usize) -> Vec<Operation> {
         revoked,
         [ExpectExpelled].into_iter().chain(attacks).map(Byzantine).collect(),
         shuffled(faults).into_iter().flat_map(|fault| [fault, seconds(1)]).collect(),
-        vec![Byzantine(ExpectCounted("gossip_connections_rejected_total")), Reconnect, Settle],
+        vec![Byzantine(ExpectCounted(GossipMetric::RejectedConnections)), Reconnect, Settle],
     ]
     .concat()
 }

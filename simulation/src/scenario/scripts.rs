@@ -32,7 +32,7 @@ fn attach(hosts: Range<usize>, workload: Workload) -> Vec<Operation> {
 }
 
 /// Starts the hosts, attaches one member of each workload on every host, and waits until the region is quiet.
-fn region(hosts: usize) -> Vec<Operation> {
+pub(super) fn region(hosts: usize) -> Vec<Operation> {
     let members = [WEB, WORKER, API].into_iter().flat_map(|workload| attach(0..hosts, workload));
     start(0..hosts).into_iter().chain(members).chain([Settle]).collect()
 }
