@@ -9,4 +9,4 @@ mod setup;
 pub use node_agent::{self as agent, dns, store};
 pub use node_daemon as daemon;
 pub use node_features::{certificates, members, networks, paths, rules, traffic};
-pub use node_state::{config, error, finding, host};
+pub use node_state::{config, error, finding, host, text};

@@ -6,6 +6,7 @@
 //! A program that uses this crate has no real randomness: [`runtime`] replaces `getrandom` for the whole process.
 
 mod byzantine;
+pub mod cli;
 pub mod cluster;
 pub mod failure;
 mod invariants;

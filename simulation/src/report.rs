@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::trace::Fingerprint;
 
@@ -53,6 +54,13 @@ impl Page {
     /// Starts a section with an introduction.
     pub fn section(&mut self, heading: &str, text: &str) {
         let _ = write!(self.body, "<h2>{}</h2>\n<p>{}</p>\n", escape(heading), escape(text));
+    }
+
+    /// Adds a link to a file in the same directory.
+    pub fn link(&mut self, text: &str, file: &Path) {
+        let target =
+            percent_encode(file.file_name().unwrap_or_default().as_encoded_bytes(), NON_ALPHANUMERIC);
+        let _ = writeln!(self.body, "<p><a href=\"{target}\">{}</a></p>", escape(text));
     }
 
     /// Adds an error.

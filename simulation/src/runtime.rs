@@ -41,6 +41,22 @@ where
     thread.join().unwrap_or_else(|_| unreachable!("a panic ends the process"))
 }
 
+/// Runs `work` with the randomness of a seed, without using up any of the run's own.
+pub fn with_seed<T: Send>(seed: u64, work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            entropy::seed(seed);
+            work()
+        });
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// When the wall clocks of a run start, in nanoseconds since 1970: after 2023, and at another time for each seed.
+pub fn epoch_ns(seed: u64) -> u64 {
+    (1_700_000_000 + seed % 100_000_000) * 1_000_000_000
+}
+
 /// Logs to stderr, filtered by `RUST_LOG`. By default, logs only errors.
 ///
 /// # Errors

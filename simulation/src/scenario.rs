@@ -5,18 +5,36 @@ pub mod random;
 pub mod script;
 mod scripts;
 
-use crate::operation::Operation;
+use std::path::Path;
 
-/// A named scenario.
-pub struct Scenario {
-    /// The name for `--scenario`.
-    pub name: &'static str,
-    /// A short description.
-    pub about: &'static str,
+use anyhow::{bail, ensure};
+
+use self::script::Script;
+use crate::cluster::Timers;
+use crate::operation::Operation;
+use crate::source::Source;
+
+/// What `--scenario` names.
+pub enum Scenario {
+    /// A file, which may be built in.
+    File(Source),
+    /// A function.
+    Computed(&'static ComputedScenario),
+}
+
+/// A named scenario whose operations depend on the size of its region.
+pub struct ComputedScenario {
+    name: &'static str,
+    about: &'static str,
+    hosts_min: u16,
     /// The default number of hosts.
-    pub hosts: u16,
-    /// Returns the operations for a region of this size.
-    pub operations: fn(Size) -> Vec<Operation>,
+    hosts: u16,
+    operations: fn(Size) -> Vec<Operation>,
+}
+
+struct BuiltInFile {
+    name: &'static str,
+    text: &'static str,
 }
 
 /// The size of a scenario's region.
@@ -28,46 +46,83 @@ pub struct Size {
     pub members: usize,
 }
 
-macro_rules! scenarios {
-    ($($name:literal, $hosts:literal, $script:path, $about:literal;)*) => {
-        &[$(Scenario { name: $name, about: $about, hosts: $hosts, operations: $script },)*]
+macro_rules! files {
+    ($folder:literal: $($name:literal)*) => {
+        &[$(BuiltInFile { name: $name, text: include_str!(concat!("../", $folder, "/", $name, ".toml")) },)*]
     };
 }
 
-/// All named scenarios.
-pub const SCENARIOS: &[Scenario] = scenarios![
-    "lifecycle", 5, scripts::lifecycle, "hosts start, containers come and go, and a host crashes and returns";
-    "cold-start", 50, scripts::cold_start, "all hosts start and attach at once";
-    "large-region", 1000, scripts::large_region, "the first minute of a region with --members members on each host";
-    "partition", 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
-    "rolling-restart", 6, scripts::rolling_restart, "all agents are restarted, then killed, and no name leaves DNS";
-    "drained-host", 4, scripts::drained_host, "a drained host rejects containers, even after restarts, until undrained";
-    "mass-redeploy", 5, scripts::mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
-    "large-redeploy", 6, scripts::large_redeploy, "600 members are replaced while their addresses are in cool-down";
-    "full-network", 2, scripts::full_network, "all 1,022 addresses of a network are taken";
-    "flapping-host", 5, scripts::flapping_host, "a host crashes and returns repeatedly";
-    "lost-seeds", 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
-    "partitioned-recovery", 16, scripts::partitioned_recovery, "a host loses its state directory while it reaches only one other";
-    "replaced-machine", 5, scripts::replaced_machine, "a new machine gets the name of a lost one";
-    "replaced-offline", 5, scripts::replaced_offline, "a new machine whose clock is behind replaces a lost one, and starts offline";
-    "kernel-faults", 4, scripts::kernel_faults, "another program changes kernel objects, and kernel operations fail";
-    "key-rotation", 5, scripts::key_rotation, "members get new keys, unless a host in their network is down";
-    "scale-out", 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";
-    "long-partition", 6, scripts::long_partition, "the seeds are lost, and a partition lasts until each side expires the other's hosts";
-    "outdated-claims", 5, scripts::outdated_claims, "a host returns and still claims resources that other hosts now hold";
-    "replaced-members", 5, scripts::replaced_members, "a dead host's containers are replaced elsewhere; the host returns and is later removed";
-    "revoked-host", 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
-    "rules", 6, scripts::rules, "both sides of a partition edit rules, agents restart, and other apps reuse addresses";
-    "lost-rules", 3, scripts::lost_rules, "all hosts reboot with damaged or deleted rules";
-    "withheld-rules", 4, scripts::withheld_rules, "a host announces rules and does not deliver them, while members and hosts leave";
-    "rule-changes", 100, scripts::rule_changes, "measures how long changes of the rules take to reach all filters";
-    "suspended-vm", 5, scripts::suspended_vm, "a virtual machine is suspended for five minutes";
-    "cloned-host", 5, scripts::cloned_host, "two machines have the same name and disk";
-    "crash-loop", 8, scripts::crash_loop, "four hosts restart every second";
-    "byzantine-host", 5, byzantine_host::operations, "a host forges, replays, drops and floods messages and steals claims until revoked";
+macro_rules! computed {
+    ($($name:literal, $hosts_min:literal, $hosts:literal, $script:path, $about:literal;)*) => {
+        &[$(ComputedScenario { name: $name, about: $about, hosts_min: $hosts_min, hosts: $hosts, operations: $script },)*]
+    };
+}
+
+const SCRIPTS: &[BuiltInFile] = files!["scripts":
+    "lifecycle" "rolling-restart" "flapping-host" "replaced-machine" "replaced-offline" "kernel-faults"
+    "replaced-members" "rules" "withheld-rules" "suspended-vm" "cloned-host" "crash-loop"
 ];
 
-/// Returns the scenario with this name.
-pub fn find(name: &str) -> Option<&'static Scenario> {
-    SCENARIOS.iter().find(|scenario| scenario.name == name)
+const COMPUTED: &[ComputedScenario] = computed![
+    "cold-start", 1, 50, scripts::cold_start, "all hosts start and attach at once";
+    "large-region", 1, 1000, scripts::large_region, "the first minute of a region with --members members on each host";
+    "partition", 1, 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
+    "drained-host", 1, 4, scripts::drained_host, "a drained host rejects containers, even after restarts, until undrained";
+    "mass-redeploy", 1, 5, scripts::mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
+    "large-redeploy", 1, 6, scripts::large_redeploy, "600 members are replaced while their addresses are in cool-down";
+    "full-network", 2, 2, scripts::full_network, "all 1,022 addresses of a network are taken";
+    "lost-seeds", 5, 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
+    "partitioned-recovery", 2, 16, scripts::partitioned_recovery, "a host loses its state directory while it reaches only one other";
+    "key-rotation", 1, 5, scripts::key_rotation, "members get new keys, unless a host in their network is down";
+    "scale-out", 1, 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";
+    "long-partition", 4, 6, scripts::long_partition, "the seeds are lost, and a partition lasts until each side expires the other's hosts";
+    "outdated-claims", 1, 5, scripts::outdated_claims, "a host returns and still claims resources that other hosts now hold";
+    "revoked-host", 1, 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
+    "lost-rules", 1, 3, scripts::lost_rules, "all hosts reboot with damaged or deleted rules";
+    "rule-changes", 1, 100, scripts::rule_changes, "measures how long changes of the rules take to reach all filters";
+    "byzantine-host", 2, 5, byzantine_host::operations, "a host forges, replays, drops and floods messages and steals claims until revoked";
+];
+
+/// Returns the scenario with this name, or reads the file at this path.
+pub fn find(name: &str) -> anyhow::Result<Scenario> {
+    if let Some(file) = SCRIPTS.iter().find(|file| file.name == name) {
+        return Ok(Scenario::File(Source { name: name.to_owned(), text: file.text.to_owned() }));
+    }
+    if let Some(computed) = COMPUTED.iter().find(|computed| computed.name == name) {
+        return Ok(Scenario::Computed(computed));
+    }
+    if name.contains(['/', '.']) || Path::new(name).exists() {
+        return Ok(Scenario::File(Source::read(Path::new(name))?));
+    }
+    bail!("there is no file and no scenario {name:?}; the scenarios are\n{}", list()?)
+}
+
+/// A line for each named scenario.
+pub fn list() -> anyhow::Result<String> {
+    let mut lines = vec!["Tests of warren's invariants:".to_owned()];
+    for file in SCRIPTS {
+        lines.push(file.line()?);
+    }
+    for ComputedScenario { name, about, .. } in COMPUTED {
+        lines.push(format!("  {name:24} {about}"));
+    }
+    Ok(lines.join("\n"))
+}
+
+impl BuiltInFile {
+    fn line(&self) -> anyhow::Result<String> {
+        let table: toml::Table = self.text.parse()?;
+        Ok(format!("  {:24} {}", self.name, table["about"].as_str().unwrap_or_default()))
+    }
+}
+
+impl ComputedScenario {
+    /// Its operations for a region of this size.
+    pub fn script(&self, hosts: Option<u16>, members: usize) -> anyhow::Result<Script> {
+        let hosts = hosts.unwrap_or(self.hosts);
+        ensure!(hosts >= self.hosts_min, "{} needs --hosts {} or more", self.name, self.hosts_min);
+
+        let steps = (self.operations)(Size { hosts: hosts.into(), members });
+        Ok(Script { hosts, timers: Timers::Short, seed: None, steps })
+    }
 }

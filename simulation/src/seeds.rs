@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::ops::RangeInclusive;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Output};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
 
 use crate::processes;
-use crate::report::{COMMIT, binary_hash};
+use crate::report::{COMMIT, Page, binary_hash};
+use crate::scenario::random;
 
 /// Parses `A..B`. The range includes both ends.
 pub fn parse(text: &str) -> Result<RangeInclusive<u64>, String> {
@@ -22,41 +23,92 @@ pub fn parse(text: &str) -> Result<RangeInclusive<u64>, String> {
     }
 }
 
-/// Runs each seed with the `common` arguments. Prints, in order, a summary for each seed that passes and the complete
-/// output for each seed that fails.
-///
-/// Skips seeds that the `resume` file lists as having passed with the same binary and arguments.
-pub fn run_all(
-    seeds: RangeInclusive<u64>,
-    common: &[String],
-    resume: Option<&Path>,
-) -> anyhow::Result<ExitCode> {
-    let binary = binary_hash();
-    let results = resume.map(|path| ResultsFile::open(path, &binary, common)).transpose()?;
-    let passed = results.as_ref().map_or_else(BTreeSet::new, |results| results.passed.clone());
-    let remaining: Vec<u64> = seeds.clone().filter(|seed| !passed.contains(seed)).collect();
-    let arguments = |seed: &u64| [&["--seed".to_owned(), seed.to_string()], common].concat();
-    let runs: Vec<Vec<String>> = remaining.iter().map(arguments).collect();
-    let outputs = processes::run("seeds", &runs, |arguments, output| {
-        if let Some(results) = &results {
-            results.add(&arguments[1], output.status.success())?;
+/// How the line begins in which a random run lists what it has drawn.
+pub const DRAWN: &str = "drawn: ";
+
+/// The runs of many seeds.
+pub struct SeedBatch<'p> {
+    /// What their results depend on, apart from the seed and the binary.
+    pub identity: String,
+    /// The file with the seeds that have passed, which are skipped.
+    pub resume: Option<&'p Path>,
+    /// The page that links to their reports.
+    pub report: Option<&'p Path>,
+}
+
+impl SeedBatch<'_> {
+    /// Runs each seed with its `arguments`, which begin with `--seed`. Prints, in order, a summary for each seed that
+    /// passes and the complete output for each seed that fails.
+    pub fn run(
+        &self,
+        seeds: RangeInclusive<u64>,
+        arguments: impl Fn(u64) -> Vec<String>,
+    ) -> anyhow::Result<ExitCode> {
+        let binary = binary_hash();
+        let results = self.resume.map(|path| ResultsFile::open(path, &binary, &self.identity)).transpose()?;
+        let passed = results.as_ref().map_or_else(BTreeSet::new, |results| results.passed.clone());
+        let remaining: Vec<u64> = seeds.clone().filter(|seed| !passed.contains(seed)).collect();
+
+        let runs: Vec<Vec<String>> = remaining.iter().copied().map(arguments).collect();
+        let outputs = processes::run("seeds", &runs, |arguments, output| {
+            if let Some(results) = &results {
+                results.add(&arguments[1], output.status.success())?;
+            }
+            // Prints failures immediately, because a long run may be aborted before its report.
+            if let Some(failure) = failure(&output) {
+                eprintln!("{failure}");
+            }
+            Ok(output)
+        })?;
+
+        let mut out = io::stdout().lock();
+        writeln!(out, "commit {COMMIT}, binary {binary}")?;
+        if runs.len() < seeds.clone().count() {
+            writeln!(out, "{} already passed", seeds.count() - runs.len())?;
         }
-        // Prints failures immediately, because a long run may be aborted before its report.
-        if let Some(failure) = failure(&output) {
-            eprintln!("{failure}");
+        let code = report(&remaining, &outputs, &mut out)?;
+        report_undrawn(&outputs);
+        if let Some(index) = self.report {
+            write_index(index, &remaining, &outputs)?;
         }
-        Ok(output)
-    })?;
-    let mut out = io::stdout().lock();
-    writeln!(out, "commit {COMMIT}, binary {binary}")?;
-    if runs.len() < seeds.clone().count() {
-        writeln!(out, "{} already passed", seeds.count() - runs.len())?;
+        Ok(code)
     }
-    report(&remaining, &outputs, &mut out)
+}
+
+/// Where the report of one seed goes: `run.html` links to `run-7.html`.
+pub fn report_path(index: &Path, seed: u64) -> PathBuf {
+    index.with_file_name(format!("{}-{seed}.html", index.file_stem().unwrap_or_default().display()))
+}
+
+fn write_index(index: &Path, seeds: &[u64], outputs: &[Output]) -> anyhow::Result<()> {
+    let mut page = Page::new("Seeds", &Vec::from_iter(std::env::args()).join(" "));
+    for (seed, output) in seeds.iter().zip(outputs) {
+        let result = if output.status.success() { "passed" } else { "failed" };
+        page.link(&format!("Seed {seed} {result}"), &report_path(index, *seed));
+    }
+    page.write(index)
+}
+
+/// Says which faults these random runs have not tested.
+fn report_undrawn(outputs: &[Output]) {
+    let mut undrawn = None;
+    for output in outputs {
+        for drawn in
+            String::from_utf8_lossy(&output.stderr).lines().filter_map(|line| line.strip_prefix(DRAWN))
+        {
+            undrawn
+                .get_or_insert_with(random::repertoire)
+                .retain(|name| !drawn.split(' ').any(|of| of == *name));
+        }
+    }
+
+    if let Some(undrawn) = undrawn.filter(|undrawn| !undrawn.is_empty()) {
+        eprintln!("never drawn: {}", Vec::from_iter(undrawn).join(", "));
+    }
 }
 
 /// The line of a failed run that names the violated invariant.
-fn failure(output: &Output) -> Option<String> {
+pub fn failure(output: &Output) -> Option<String> {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     let text = String::from_utf8_lossy(&text);
     let mut summaries = text.lines().filter(|line| line.starts_with("seed "));
@@ -90,8 +142,8 @@ struct ResultsFile {
 }
 
 impl ResultsFile {
-    fn open(path: &Path, binary: &str, common: &[String]) -> anyhow::Result<ResultsFile> {
-        let run = format!("{binary} {}", common.join(" "));
+    fn open(path: &Path, binary: &str, identity: &str) -> anyhow::Result<ResultsFile> {
+        let run = format!("{binary} {identity}");
         let text = if path.exists() { fs::read_to_string(path) } else { Ok(String::new()) };
         let text = text.with_context(|| path.display().to_string())?;
         let file = OpenOptions::new().create(true).append(true).open(path);

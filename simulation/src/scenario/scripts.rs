@@ -1,12 +1,12 @@
-//! The operations of the named scenarios.
+//! The operations of the named scenarios that compute with the size of their region, as no file can.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use super::Size;
-use crate::cluster::{CHITCHAT_GRACE, COOL_DOWN, EXPIRY, RESTART_WINDOW, RETENTION};
+use crate::cluster::{CHITCHAT_GRACE, COOL_DOWN, EXPIRY, RETENTION};
 use crate::operation::Operation::{self, *};
-use crate::operation::{KernelFault, RulesLoss, Workload};
+use crate::operation::{RulesLoss, Workload};
 
 const WEB: Workload = Workload { network: 0, app: 0, worker: false };
 const WORKER: Workload = Workload { network: 0, app: 0, worker: true };
@@ -41,40 +41,6 @@ fn halves(hosts: usize) -> Operation {
     Partition(vec![(0..hosts / 2).collect(), (hosts / 2..hosts).collect()])
 }
 
-pub(super) fn lifecycle(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let last = hosts - 1;
-    [
-        region(hosts),
-        vec![Detach(0, 0), Settle, Crash(last), seconds(8), Start(last), Settle],
-        // The restart is too short to be detected.
-        vec![seconds(60), Restart(last), Settle],
-        vec![KillContainer(0, 0), seconds(2), Settle, CoolDown, ExpectNoMoves],
-    ]
-    .concat()
-}
-
-pub(super) fn rules(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let (last, other) = (hosts - 1, Workload { network: 0, ..API });
-    let enforce = SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce);
-    [
-        region(hosts),
-        vec![SetBalance(0, 0, true), ToggleRule(0, WORKER, WEB, 1), enforce, Settle],
-        vec![halves(hosts), ToggleRule(0, WORKER, WEB, 1), ToggleRule(last, WEB, other, 2), seconds(10)],
-        vec![
-            AttachWithAddress(0, WEB, 1),
-            AttachWithAddress(last, other, 1),
-            seconds(5),
-            Restart(1),
-            Reconnect,
-            Settle,
-        ],
-        vec![seconds(6), RestartWithoutState(last), Settle, Redeploy(0), CoolDown],
-        attach(0..hosts, other),
-        vec![Settle],
-    ]
-    .concat()
-}
-
 pub(super) fn lost_rules(Size { hosts, .. }: Size) -> Vec<Operation> {
     let enforce = SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce);
     let everywhere = |(loss, without)| {
@@ -95,30 +61,6 @@ pub(super) fn lost_rules(Size { hosts, .. }: Size) -> Vec<Operation> {
     };
     let losses = [(RulesLoss::Damage(1), 0), (RulesLoss::Delete(2), hosts), (RulesLoss::Damage(3), hosts)];
     [region(hosts), vec![enforce, Settle], losses.map(everywhere).concat()].concat()
-}
-
-pub(super) fn withheld_rules(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let (enforce, unused) =
-        (SetRuleMode(0, 0, node::host::policy::RuleMode::Enforce), Workload { network: 2, ..API });
-    [
-        start(0..hosts),
-        vec![seconds(10)],
-        attach(0..hosts, WEB),
-        attach(0..hosts, WORKER),
-        vec![
-            Settle,
-            WithholdRules(0),
-            enforce,
-            seconds(1),
-            Attach(2, unused),
-            seconds(10),
-            ExpectMembers(2, 1),
-        ],
-        vec![Restart(1), seconds(10), ExpectWithoutRules(1), Attach(1, WEB), Attach(2, WEB)],
-        vec![Detach(1, 0), Detach(2, 0), Revoke(0, hosts - 1), seconds(20), ExpectWithoutRules(1)],
-        vec![ExpectFailedAttaches(1..=1), Heal, Settle, CoolDown],
-    ]
-    .concat()
 }
 
 pub(super) fn rule_changes(Size { hosts, .. }: Size) -> Vec<Operation> {
@@ -180,14 +122,6 @@ pub(super) fn revoked_host(Size { hosts, .. }: Size) -> Vec<Operation> {
         vec![Settle, CoolDown],
     ]
     .concat()
-}
-
-pub(super) fn rolling_restart(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let gracefully = (0..hosts)
-        .flat_map(|host| [Stop(host), seconds(RESTART_WINDOW.as_secs() / 3), Start(host), seconds(6)]);
-    let killed = (0..hosts).flat_map(|host| [Restart(host), seconds(6)]);
-    let both = gracefully.chain([Settle]).chain(killed).chain([Settle, CoolDown, ExpectNoMoves]).collect();
-    [region(hosts), both].concat()
 }
 
 pub(super) fn drained_host(Size { hosts, .. }: Size) -> Vec<Operation> {
@@ -282,13 +216,6 @@ pub(super) fn full_network(Size { hosts, .. }: Size) -> Vec<Operation> {
     .concat()
 }
 
-pub(super) fn flapping_host(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let flaps =
-        (0..8).flat_map(|n| [Crash(1), seconds(1 + n % 4 * 3), Start(1), seconds(2 + n), Attach(0, WEB)]);
-    let flaps = flaps.collect();
-    [region(hosts), flaps, vec![Settle, CoolDown, ExpectNoMoves]].concat()
-}
-
 pub(super) fn lost_seeds(Size { hosts, .. }: Size) -> Vec<Operation> {
     [
         region(hosts),
@@ -311,36 +238,6 @@ pub(super) fn partitioned_recovery(Size { hosts, .. }: Size) -> Vec<Operation> {
         operations.extend([partition, RestartWithoutState(last), seconds(20), Reconnect, Settle]);
     }
     operations
-}
-
-pub(super) fn replaced_machine(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let next = hosts;
-    [
-        region(hosts),
-        vec![Replace(2), seconds(5), Attach(next, WEB), Attach(next, API), Settle, Crash(next), seconds(10)],
-        vec![Start(next), Settle, CoolDown, ExpectNoMoves],
-    ]
-    .concat()
-}
-
-pub(super) fn replaced_offline(Size { hosts, .. }: Size) -> Vec<Operation> {
-    [
-        vec![JumpClock(2, 3600)],
-        region(hosts),
-        vec![Crash(2), Wait(CHITCHAT_GRACE), Replace(2), RestartIsolated(hosts), seconds(5), Resume(hosts)],
-        vec![seconds(15), Attach(hosts, WEB), Settle, CoolDown],
-    ]
-    .concat()
-}
-
-pub(super) fn kernel_faults(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let faults = KernelFault::ALL.into_iter().enumerate();
-    let faults = faults.flat_map(|(n, fault)| [ChangeKernel(n % hosts, fault), seconds(3)]).collect();
-    let failures = (0..hosts).map(|host| FailKernelOps(host, 3)).collect();
-    let churn = vec![Attach(0, WEB), Detach(1, 0), KillContainer(2, 1), seconds(5)];
-    let repaired = (0..hosts).map(|host| FailKernelOps(host, 0)).collect();
-    [region(hosts), faults, vec![Settle], failures, churn, repaired, vec![Settle, CoolDown, ExpectNoMoves]]
-        .concat()
 }
 
 pub(super) fn key_rotation(Size { hosts, .. }: Size) -> Vec<Operation> {
@@ -413,83 +310,6 @@ pub(super) fn outdated_claims(Size { hosts, .. }: Size) -> Vec<Operation> {
         ],
         // The current holder keeps the address, and the returning member moves.
         vec![ExpectMoves(1), CoolDown],
-    ]
-    .concat()
-}
-
-pub(super) fn replaced_members(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let last = hosts - 1;
-    [
-        region(hosts),
-        vec![
-            AttachWithAddress(last, WEB, 200),
-            AttachWithOrdinal(last, API, 100),
-            Settle,
-            Crash(last),
-            seconds(10),
-        ],
-        vec![
-            AttachWithAddress(0, WEB, 200),
-            AttachWithOrdinal(1, API, 100),
-            Settle,
-            ExpectFailedAttaches(0..=0),
-        ],
-        // The replacements keep their addresses, even after a restart.
-        vec![Restart(0), Settle, Start(last), Settle, ExpectMoves(1)],
-        // The dead host is removed while host 1 is disconnected. Host 1 learns of the removal later.
-        vec![
-            Destroy(last),
-            seconds(10),
-            Partition(vec![vec![1], vec![0, 2, 3]]),
-            seconds(10),
-            RemoveHost(0, last),
-        ],
-        vec![
-            Attach(0, WEB),
-            seconds(5),
-            Reconnect,
-            Settle,
-            AttachMany(1, WEB, 3),
-            Settle,
-            CoolDown,
-            ExpectFailedAttaches(0..=0),
-        ],
-    ]
-    .concat()
-}
-
-pub(super) fn suspended_vm(Size { hosts, .. }: Size) -> Vec<Operation> {
-    [
-        region(hosts),
-        vec![Suspend(1), seconds(60), Attach(0, WEB), Detach(2, 0), seconds(240), JumpClock(1, -300)],
-        vec![Resume(1), Settle, Attach(1, WEB), Settle, CoolDown],
-    ]
-    .concat()
-}
-
-pub(super) fn cloned_host(Size { hosts, .. }: Size) -> Vec<Operation> {
-    [
-        region(hosts),
-        vec![
-            CloneMachine(1),
-            seconds(10),
-            Attach(0, WEB),
-            Detach(2, 0),
-            seconds(20),
-            Attach(1, WEB),
-            seconds(20),
-        ],
-        vec![Heal, Settle, Attach(1, API), Settle, CoolDown],
-    ]
-    .concat()
-}
-
-pub(super) fn crash_loop(Size { hosts, .. }: Size) -> Vec<Operation> {
-    let looping = (0..40).flat_map(|_| (0..4).map(Restart).chain([seconds(1)])).collect();
-    [
-        region(hosts),
-        looping,
-        vec![Attach(hosts - 1, WEB), Settle, seconds(60), Settle, CoolDown, ExpectNoMoves],
     ]
     .concat()
 }
