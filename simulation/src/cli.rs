@@ -2,6 +2,7 @@
 
 mod arguments;
 mod checked_run;
+mod shrink;
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
@@ -70,7 +71,7 @@ fn prepare(arguments: &Arguments) -> anyhow::Result<Job> {
     }
 }
 
-fn run(arguments: Arguments, job: Job) -> anyhow::Result<ExitCode> {
+fn run(mut arguments: Arguments, job: Job) -> anyhow::Result<ExitCode> {
     runtime::start_log()?;
     if let Some(seeds) = arguments.seeds.clone() {
         let batch = SeedBatch {
@@ -88,6 +89,9 @@ fn run(arguments: Arguments, job: Job) -> anyhow::Result<ExitCode> {
         }
         Job::Check(script) => {
             let seed = arguments.seed.or(script.seed).unwrap_or(SEED);
+            if let Some(folder) = arguments.save.take() {
+                return shrink::run_and_save(&arguments, script, seed, &folder);
+            }
             runtime::run_seed(seed, move || checked_run::run(arguments, script, seed))
         }
     }

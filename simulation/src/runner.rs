@@ -4,6 +4,8 @@ mod byzantine_steps;
 mod kernel_faults;
 mod operations;
 
+use std::fs::File;
+use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -51,6 +53,8 @@ pub struct Runner {
     pub planned: Duration,
     /// Statistics for the HTML report, if one was requested.
     pub run_log: Option<RunLog>,
+    /// Gets a line of JSON before each operation.
+    pub record: Option<File>,
 }
 
 impl Runner {
@@ -71,6 +75,7 @@ impl Runner {
             progress: Progress::begin("scenario"),
             planned: Duration::ZERO,
             run_log: None,
+            record: None,
         }
     }
 
@@ -84,6 +89,9 @@ impl Runner {
 
     /// Runs one operation and checks the invariants.
     pub async fn run(&mut self, operation: &Operation) -> anyhow::Result<()> {
+        if let Some(record) = &mut self.record {
+            writeln!(record, "{}", serde_json::to_string(operation)?)?;
+        }
         self.run_and_check(operation).await.with_context(|| format!("during {operation:?}"))
     }
 

@@ -49,6 +49,12 @@ pub struct Arguments {
     /// Maximum number of events to print for a failed run [default: 60]
     #[arg(long, value_name = "N", help_heading = TESTS)]
     pub events: Option<usize>,
+    /// Shrink each failed run, and save it as a scenario file in DIR
+    #[arg(long, value_name = "DIR", help_heading = TESTS)]
+    pub save: Option<PathBuf>,
+    /// Write each operation to FILE before it runs
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub record: Option<PathBuf>,
     /// Print to stderr what a random run has drawn
     #[arg(long, hide = true)]
     pub drawn: bool,
@@ -82,6 +88,7 @@ impl Arguments {
             option("--seed", Some(seed)),
             self.common(),
             option("--events", self.events),
+            option("--save", self.save.as_deref().map(Path::display)),
             option("--report", report.as_deref().map(Path::display)),
         ]
         .concat();

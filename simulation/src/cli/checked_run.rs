@@ -1,6 +1,7 @@
 //! Runs one seed of a script or of random faults, checks the invariants, and prints the result.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub async fn run(arguments: Arguments, script: Script, seed: u64) -> anyhow::Res
     let region = RegionPlan::numbered(script.hosts, script.timers, runtime::epoch_ns(seed))?;
     let mut runner = Runner::new(Cluster::new(region, Trace::begin(KEPT_EVENTS))?);
     runner.run_log = arguments.report.is_some().then(RunLog::begin);
+    runner.record =
+        arguments.record.as_ref().map(File::create).transpose().context("cannot record the steps")?;
 
     let result = match arguments.scenario() {
         Some(_) => run_steps(&mut runner, &arguments, script.steps).await,
@@ -52,6 +55,9 @@ pub async fn run(arguments: Arguments, script: Script, seed: u64) -> anyhow::Res
     if let Err(error) = &result {
         let failure = failure::describe(seed, error, &runner.cluster, arguments.events.unwrap_or(EVENTS));
         writeln!(out, "{failure}  repeat with: {}", arguments.command(seed))?;
+        if arguments.record.is_none() {
+            writeln!(out, "  add --save DIR to shrink this run into a scenario file")?;
+        }
         writeln!(out, "  commit {}, binary {}", report::COMMIT, report::binary_hash())?;
     }
     writeln!(out, "{}", summary(&runner, seed)).context("stdout")?;
