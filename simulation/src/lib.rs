@@ -14,6 +14,7 @@ pub mod operation;
 mod oracle;
 pub mod processes;
 mod progress;
+mod rehearsal;
 pub mod report;
 pub mod run_log;
 pub mod runner;

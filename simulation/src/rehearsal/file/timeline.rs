@@ -1,0 +1,100 @@
+//! Reads an event of the timeline, such as `cut a from b for 2m`.
+
+use std::time::Duration;
+
+use super::words::Words;
+use super::{DURATION_MAX, SHORTEST};
+use crate::rehearsal::plan::{Action, Downtime, Event, Plan, UPGRADE_TIME};
+use crate::source::{Mistake, printable};
+
+const VERBS: &str = "power-off, cut, lose, freeze, kill, stop, upgrade, drain, crash, unhealthy or deploy";
+/// The default time from one host's upgrade to the next.
+const UPGRADE_EVERY: Duration = Duration::from_secs(10);
+
+pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake> {
+    let text = Vec::from_iter(words.text.split_whitespace()).join(" ");
+    let (verb, rest) = text.split_once(' ').unwrap_or((&text, ""));
+    let mut rest = words.with(rest);
+
+    let mut until = None;
+    if let Some(length) = rest.take_after("for") {
+        if ["upgrade", "deploy"].contains(&verb) {
+            return Err(words.mistake(format!("`{verb}` ends by itself"), "leave out `for`"));
+        }
+        until = Some(at + length.time(SHORTEST..=DURATION_MAX)?);
+    }
+
+    let mut event =
+        Event { text: printable(&text), at, until, hosts: plan.all_hosts(), action: Action::Drain };
+    match verb {
+        "lose" => event.action = Action::Lose { share: rest.share()? },
+        "cut" => read_cut(plan, rest, &mut event)?,
+        "upgrade" => read_upgrade(plan, rest, &mut event)?,
+        "crash" | "unhealthy" | "deploy" => read_app_event(plan, verb, rest, &mut event)?,
+        _ => {
+            event.action = match verb {
+                "power-off" => Action::Down(Downtime::PoweredOff),
+                "kill" => Action::Down(Downtime::Killed),
+                "stop" => Action::Down(Downtime::Stopped),
+                "freeze" => Action::Down(Downtime::Frozen),
+                "drain" => Action::Drain,
+                _ => {
+                    return Err(words.mistake(format!("{verb:?} is no event"), format!("begin with {VERBS}")));
+                }
+            };
+            event.hosts = rest.hosts(plan)?;
+        }
+    }
+    Ok(event)
+}
+
+fn read_cut(plan: &Plan, mut words: Words, event: &mut Event) -> Result<(), Mistake> {
+    let other_side = words.take_after("from");
+    event.hosts = words.hosts(plan)?;
+    let from = match other_side {
+        Some(other_side) => other_side.hosts(plan)?,
+        None => &plan.all_hosts() - &event.hosts,
+    };
+
+    if from.is_empty() || (&from | &event.hosts).len() == 1 {
+        return Err(
+            words.mistake("this cut separates no hosts", "write `cut all from all` to isolate every host")
+        );
+    }
+    event.action = Action::Cut { from };
+    Ok(())
+}
+
+fn read_upgrade(plan: &Plan, mut words: Words, event: &mut Event) -> Result<(), Mistake> {
+    let every = match words.take_after("every") {
+        Some(every) => every.time(Duration::ZERO..=DURATION_MAX)?,
+        None => UPGRADE_EVERY,
+    };
+
+    event.hosts = words.hosts(plan)?;
+    event.until = Some(event.at + every * (event.hosts.len() as u32 - 1) + UPGRADE_TIME);
+    event.action = Action::Upgrade { every };
+    Ok(())
+}
+
+fn read_app_event(plan: &Plan, verb: &str, mut words: Words, event: &mut Event) -> Result<(), Mistake> {
+    if let Some(hosts) = words.take_after("on") {
+        event.hosts = hosts.hosts(plan)?;
+    }
+    let app = words.app(plan)?;
+    event.action = match verb {
+        "crash" => Action::Crash { app },
+        "unhealthy" => Action::Unhealthy { app },
+        _ => Action::Deploy { app },
+    };
+
+    let replicas = &plan.apps[app].hosts;
+    let may_move = plan.events.iter().chain([&*event]).any(|event| event.action == Action::Deploy { app });
+    if !may_move && !replicas.iter().any(|host| event.hosts.contains(host)) {
+        let hosts = Vec::from_iter(replicas.iter().map(|host| plan.hosts[*host].id.as_str())).join(", ");
+        return Err(
+            words.mistake(format!("{} has no replica there", words.text), format!("it runs on {hosts}"))
+        );
+    }
+    Ok(())
+}
