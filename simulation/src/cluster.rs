@@ -173,11 +173,13 @@ impl Cluster {
     /// Adds a machine and returns its number. The host name need not be unique.
     pub fn add(&mut self, id: HostId) -> anyhow::Result<usize> {
         let number = self.hosts.len();
+        let namesakes = self.hosts.iter().filter(|host| host.id == id).count();
         // Offset the clocks of machines that share a name: real machines never start in the same nanosecond.
-        let epoch_ns = self.epoch_ns - self.hosts.iter().filter(|host| host.id == id).count() as u64;
+        let epoch_ns = self.epoch_ns - namesakes as u64;
         let thresholds = self.thresholds.clone();
         let config = host::config(u16::try_from(number)?, id, &self.region, thresholds, self.interval);
         self.hosts.push(Host::new(u16::try_from(number)?, config, epoch_ns));
+        self.hosts[number].is_namesake = namesakes > 0;
         Ok(number)
     }
 

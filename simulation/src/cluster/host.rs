@@ -104,6 +104,8 @@ pub struct Host {
     pub kernel_intact: Arc<()>,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
+    /// Whether an earlier machine has the same name.
+    pub(super) is_namesake: bool,
     pub(super) boots: usize,
     number: u16,
     containers: usize,
@@ -283,6 +285,7 @@ impl Host {
             name_servers: Arc::default(),
             kernel_intact: Arc::default(),
             agent: None,
+            is_namesake: false,
             boots: 0,
             number,
             containers: 0,
@@ -316,8 +319,7 @@ impl Host {
 
     /// The host's name. Adds the machine's number if the name originally belonged to another machine.
     pub fn label(&self) -> String {
-        let plain = format!("host-{}", self.number);
-        if self.id.as_str() == plain { plain } else { format!("{} (machine {})", self.id, self.number) }
+        if self.is_namesake { format!("{} (machine {})", self.id, self.number) } else { self.id.to_string() }
     }
 
     /// Whether the agent is running.

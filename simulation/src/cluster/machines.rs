@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::ensure;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::host::UNDERLAY_MTU;
@@ -42,6 +43,14 @@ pub fn unpause(cluster: &mut Cluster, host: usize) {
     host.state = HostState::Running(now);
     host.resumed_at = Some(now);
     cluster.conditions.disturb();
+}
+
+/// Begins to stop an agent gracefully, and returns the task that does it.
+pub fn begin_stop(cluster: &mut Cluster, host: usize) -> Option<JoinHandle<()>> {
+    unpause(cluster, host);
+    let agent = cluster.hosts[host].agent.take()?;
+    cluster.hosts[host].agent_ended(HostState::Stopped(Instant::now()));
+    Some(tokio::spawn(agent.stop()))
 }
 
 /// Cuts a machine's power. Starting its agent turns it on again.
@@ -88,7 +97,7 @@ pub async fn renumber(cluster: &mut Cluster, number: usize) -> anyhow::Result<()
     cluster.start(number).await
 }
 
-/// Makes a host lose the changes that others push, so that it has to fetch them.
+/// Makes a host lose half of the changes that others push, so that it has to fetch them.
 pub fn drop_pushes(cluster: &mut Cluster, host: usize, drops: bool) {
     if cluster.hosts[host].drops_pushes.swap(drops, Ordering::Relaxed) != drops {
         cluster.conditions.set_dropping_pushes(host, drops);

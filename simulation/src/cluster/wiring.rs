@@ -1,10 +1,12 @@
 //! Which machines reach each other. Remote hosts cannot be dialled, and reach the others only while a relay is running and
 //! connected to both sides: the worst case, in which hole punching never works.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use gossip::stand_in::LinkId;
+use gossip::testing::{Delay, Link};
 
 use super::surroundings::KernelSurroundings;
 use super::underlay::{Machine, Underlay};
@@ -22,6 +24,24 @@ impl Cluster {
         host.address = LinkId::of(&host.id).address();
         host.config.gossip.advertise = host.address;
         self.trace.add(format_args!("{} is remote", host.label()));
+    }
+
+    /// Sets the seeds of all machines, before any has run.
+    pub fn set_seeds(&mut self, seeds: &BTreeSet<usize>) {
+        let addresses = Vec::from_iter(seeds.iter().map(|seed| self.hosts[*seed].address.to_string()));
+        for host in &mut self.hosts {
+            host.config.gossip.seeds.clone_from(&addresses);
+        }
+    }
+
+    /// Sets the round trip of these directed pairs, and the share of packets that all lose.
+    pub fn set_distances(&mut self, round_trips: &BTreeMap<(usize, usize), Duration>, loss: f64) {
+        self.conditions.set_links(Link { loss, ..Link::default() });
+        self.conditions.round_trips = round_trips.clone();
+        for (&(from, to), round_trip) in round_trips {
+            let link = Link { loss, ..Link::of(Delay::Fixed(*round_trip / 2)) };
+            self.conditions.network.set_link(self.hosts[from].address, self.hosts[to].address, link);
+        }
     }
 
     /// The machines and the network as they are now.
