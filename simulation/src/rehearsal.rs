@@ -5,8 +5,10 @@ mod deploy;
 mod faults;
 pub mod file;
 pub mod outcome;
+pub mod page;
 pub mod plan;
 mod replica;
+pub mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,6 +35,8 @@ const JOIN_TIME: Duration = Duration::from_secs(5);
 const START_MAX: Duration = Duration::from_secs(360);
 /// A network has a short TTL for a minute after a change. That would make caching clients look better than they are.
 const REST_TIME: Duration = Duration::from_secs(62);
+/// These findings ask the transport for its links. The simulated one has none, so they would be there all the time.
+const NEED_REAL_LINKS: [&str; 2] = ["relays-unreachable", "path-missing"];
 
 struct Rehearsal<'p> {
     plan: &'p Plan,
@@ -205,6 +209,9 @@ impl Rehearsal<'_> {
         self.show_progress(&format!("{} of {}", clock(now), clock(self.plan.duration)));
         for (number, host, state) in self.cluster.agents() {
             for finding in self.cluster.features(number)?.findings.collect(&state, &state.ledger()) {
+                if NEED_REAL_LINKS.contains(&finding.code.as_str()) {
+                    continue;
+                }
                 let seen = self.outcome.findings.entry(finding.code).or_insert_with(|| SeenFinding {
                     severity: finding.severity,
                     example: format!("{}: {}", host.id, finding.message),

@@ -1,6 +1,7 @@
 //! HTML reports: a single file with charts as inline SVG.
 
 pub mod chart;
+pub mod lanes;
 mod style;
 
 use std::fmt::Write as _;
@@ -14,6 +15,9 @@ use crate::trace::Fingerprint;
 
 /// The commit that this program was built from.
 pub const COMMIT: &str = env!("SIMULATION_COMMIT");
+
+/// A longer cell of a table may wrap.
+const PROSE_BYTES_MIN: usize = 60;
 
 /// A hash of this program. A seed gives the same run only with the same binary.
 pub fn binary_hash() -> String {
@@ -77,6 +81,11 @@ impl Page {
         self.body.push_str("</div>\n");
     }
 
+    /// Adds rows of bars.
+    pub fn lanes(&mut self, lanes: &lanes::Lanes) {
+        self.body.push_str(&lanes.html());
+    }
+
     /// Adds a table. Cells that start with a digit are aligned as numbers.
     pub fn table(&mut self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         self.body.push_str("<table><thead><tr>");
@@ -87,8 +96,13 @@ impl Page {
         for row in rows {
             self.body.push_str("<tr>");
             for cell in row {
-                let class =
-                    if cell.starts_with(|c: char| c.is_ascii_digit()) { " class=\"number\"" } else { "" };
+                let class = if cell.len() > PROSE_BYTES_MIN {
+                    " class=\"prose\""
+                } else if cell.starts_with(|c: char| c.is_ascii_digit()) {
+                    " class=\"number\""
+                } else {
+                    ""
+                };
                 let _ = write!(self.body, "<td{class}>{}</td>", escape(&cell));
             }
             self.body.push_str("</tr>\n");
