@@ -197,9 +197,10 @@ sim-slow: ## 10 seeds that derive from the commit, and those that once failed
 	 && echo "To repeat the seeds of commit $${commit:0:8}: make sim HOSTS=8 SEEDS=$$seeds" && $(MAKE) sim HOSTS=8 SEEDS=$$seeds
 	$(CARGO) test --workspace --test scenarios -- --ignored
 
-sim: ## real agents in a simulated region: make sim SEEDS=1..200
+sim: ## real agents in a simulated region: make sim SCENARIO=FILE, or random faults with [SEEDS=1..200 HOSTS=8 SAVE=DIR]
 	$(BUILD) --bin simulation
-	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) --seeds $(or $(SEEDS),1..200)
+	target/debug/simulation $(if $(HOSTS),--hosts $(HOSTS)) $(if $(SAVE),--save "$(SAVE)") \
+	  $(if $(SCENARIO),--scenario "$(SCENARIO)" $(if $(SEEDS),--seeds $(SEEDS)),--seeds $(or $(SEEDS),1..200))
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
 bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,expose,faults,growth,guests,install,paths,platform,region,runtimes,simulation,tables,wear (options: docs/performance.md)

@@ -2,15 +2,18 @@
 
 mod arguments;
 mod checked_run;
+mod rehearse;
 mod shrink;
 
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Parser as _;
 
 use self::arguments::Arguments;
+use crate::rehearsal::plan::Plan;
 use crate::runtime;
 use crate::scenario::script::Script;
 use crate::scenario::{self, Scenario};
@@ -27,6 +30,7 @@ const MEMBERS: usize = 5;
 enum Job {
     Print(String),
     Check(Script),
+    Rehearse(Plan),
 }
 
 /// Runs the command.
@@ -60,6 +64,10 @@ fn prepare(arguments: &Arguments) -> anyhow::Result<Job> {
 
     let seed = arguments.seed.unwrap_or(SEED);
     match arguments.scenario().map(scenario::find).transpose()? {
+        Some(Scenario::File(source)) if !Script::is_in(&source) => {
+            rehearse::prepare(arguments, &source).map(Job::Rehearse)
+        }
+        _ if arguments.json => bail!("--json is for rehearsals, such as zone-outage"),
         None => Ok(Job::Check(checked_run::random_region(arguments, seed))),
         Some(Scenario::Computed(computed)) => {
             let members = arguments.members.unwrap_or(MEMBERS);
@@ -73,6 +81,13 @@ fn prepare(arguments: &Arguments) -> anyhow::Result<Job> {
 
 fn run(mut arguments: Arguments, job: Job) -> anyhow::Result<ExitCode> {
     runtime::start_log()?;
+    if matches!(job, Job::Rehearse(_)) && arguments.report.is_none() && !arguments.json {
+        arguments.report = Some(rehearse::default_report(&arguments));
+    }
+    if let Some(report) = &arguments.report {
+        check_report_path(report, arguments.scenario())?;
+    }
+
     if let Some(seeds) = arguments.seeds.clone() {
         let batch = SeedBatch {
             identity: identity(&arguments)?,
@@ -86,6 +101,10 @@ fn run(mut arguments: Arguments, job: Job) -> anyhow::Result<ExitCode> {
         Job::Print(text) => {
             writeln!(io::stdout(), "{}", text.trim_end())?;
             Ok(ExitCode::SUCCESS)
+        }
+        Job::Rehearse(plan) => {
+            let seed = arguments.seed.unwrap_or(SEED);
+            runtime::run_seed(seed, move || rehearse::run(arguments, plan, seed))
         }
         Job::Check(script) => {
             let seed = arguments.seed.or(script.seed).unwrap_or(SEED);
@@ -106,4 +125,18 @@ fn identity(arguments: &Arguments) -> anyhow::Result<String> {
         words.push(format!("{:016x}", content.0));
     }
     Ok(words.join(" "))
+}
+
+/// Finds the usual mistakes before a long run.
+fn check_report_path(report: &Path, scenario: Option<&str>) -> anyhow::Result<()> {
+    let name = report.display();
+    ensure!(!report.is_dir(), "cannot write {name}: it is a directory");
+    ensure!(report.with_file_name(".").is_dir(), "cannot write {name}: its directory does not exist");
+
+    let scenario = scenario.and_then(|path| Path::new(path).canonicalize().ok());
+    ensure!(
+        scenario.is_none() || scenario != report.canonicalize().ok(),
+        "--report would overwrite the scenario {name}"
+    );
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! The simulation's command.
+//! The simulation's command, under the name that scripts know. `warren-sim` is the same.
 
 use std::process::ExitCode;
 

@@ -58,6 +58,10 @@ macro_rules! computed {
     };
 }
 
+const REHEARSALS: &[BuiltInFile] = files!["scenarios":
+    "zone-outage" "split-zones" "rolling-upgrade" "frozen-agent" "dead-relay" "power-cut"
+];
+
 const SCRIPTS: &[BuiltInFile] = files!["scripts":
     "lifecycle" "rolling-restart" "flapping-host" "replaced-machine" "replaced-offline" "kernel-faults"
     "replaced-members" "rules" "withheld-rules" "suspended-vm" "cloned-host" "crash-loop"
@@ -85,7 +89,7 @@ const COMPUTED: &[ComputedScenario] = computed![
 
 /// Returns the scenario with this name, or reads the file at this path.
 pub fn find(name: &str) -> anyhow::Result<Scenario> {
-    if let Some(file) = SCRIPTS.iter().find(|file| file.name == name) {
+    if let Some(file) = REHEARSALS.iter().chain(SCRIPTS).find(|file| file.name == name) {
         return Ok(Scenario::File(Source { name: name.to_owned(), text: file.text.to_owned() }));
     }
     if let Some(computed) = COMPUTED.iter().find(|computed| computed.name == name) {
@@ -99,7 +103,12 @@ pub fn find(name: &str) -> anyhow::Result<Scenario> {
 
 /// A line for each named scenario.
 pub fn list() -> anyhow::Result<String> {
-    let mut lines = vec!["Tests of warren's invariants:".to_owned()];
+    let mut lines = vec!["Rehearsals:".to_owned()];
+    for file in REHEARSALS {
+        lines.push(file.line()?);
+    }
+
+    lines.push("\nTests of warren's invariants:".to_owned());
     for file in SCRIPTS {
         lines.push(file.line()?);
     }

@@ -30,9 +30,12 @@ pub struct Arguments {
     /// Run all seeds from A to B on all cores
     #[arg(long, value_name = "A..B", value_parser = seeds::parse, conflicts_with = "seed")]
     pub seeds: Option<RangeInclusive<u64>>,
-    /// Write an HTML report to FILE. With --seeds, it links to a report for each seed
+    /// Write an HTML report to FILE. With --seeds, it links to a report for each seed [default for a rehearsal: NAME.report.html]
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
+    /// Print the result of a rehearsal as JSON, and write a report only with --report
+    #[arg(long, conflicts_with = "seeds")]
+    pub json: bool,
     /// How long a scenario lasts at least, or how long random faults do [default: 60 for random faults]
     #[arg(long, value_name = "T", value_parser = clap::value_parser!(u64).range(..=u64::from(u32::MAX)))]
     pub virtual_seconds: Option<u64>,

@@ -42,6 +42,11 @@ struct ScriptFile {
 }
 
 impl Script {
+    /// Whether a file is a script, and not a rehearsal.
+    pub fn is_in(source: &Source) -> bool {
+        source.parse::<toml::Table>().is_ok_and(|table| table.contains_key("steps"))
+    }
+
     /// Reads a file. `hosts` replaces its number of hosts.
     pub fn parse(source: &Source, hosts: Option<u16>) -> Result<Script, Mistake> {
         let file: ScriptFile = source.parse()?;
