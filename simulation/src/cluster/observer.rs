@@ -10,6 +10,7 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::view::TunnelState;
 use node::agent::AgentState;
+use node::host::policy::is_source;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +29,7 @@ pub(super) async fn observe(
 ) {
     let mut last = 0;
     let mut hosts_up = BTreeSet::new();
+    let mut agents_heard = 0;
     let mut suspected = BTreeSet::new();
     let mut known_members = BTreeSet::new();
     let mut served = ServedNames::default();
@@ -43,6 +45,10 @@ pub(super) async fn observe(
             lock(&observations).last_host_down = Some(Instant::now());
         }
         hosts_up = now;
+        let heard = state.view.hosts_up().filter(|(_, host)| is_source(host)).count();
+        if std::mem::replace(&mut agents_heard, heard) != heard {
+            lock(&observations).last_handover.insert(host.clone(), Instant::now());
+        }
         // The end of a suspicion counts too.
         let before = std::mem::replace(&mut suspected, networks_of_suspects(&state.view));
         for network in before.union(&suspected) {

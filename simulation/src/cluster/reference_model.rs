@@ -134,6 +134,8 @@ pub struct Observations {
     pub(super) last_host_down: Option<Instant>,
     /// When each host's agent last suspected a host with members in each network.
     pub(crate) last_suspicion: BTreeMap<(String, NetworkId), Instant>,
+    /// When each host's agent last saw another agent come or go.
+    pub(super) last_handover: BTreeMap<String, Instant>,
     /// When each host's agent joined.
     pub(super) joined: BTreeMap<String, Instant>,
     /// Every address that was in conflict in any view, and every address that a member has given up for another.
@@ -300,6 +302,11 @@ impl ReferenceModel {
     pub fn take_broken_promise(&self) -> Option<anyhow::Error> {
         let ((_, host), error) = lock(&self.observations).broken_promises.pop_first()?;
         Some(error.context(format!("a call to {host} has returned")))
+    }
+
+    /// When a host's agent last saw another agent come or go.
+    pub fn last_handover(&self, label: &str) -> Option<Instant> {
+        lock(&self.observations).last_handover.get(label).copied()
     }
 
     /// When a host's agent joined.

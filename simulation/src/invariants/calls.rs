@@ -32,6 +32,13 @@ pub fn check_attaches(cluster: &mut Cluster) -> anyhow::Result<()> {
         let label = cluster.hosts[attach.host].label();
         let (took, limit) = (attach.ended - attach.began, time_limit(cluster, &attach));
         ensure!(took <= limit, "an attach on {label} took {took:?}, more than {limit:?}");
+        if let Some(error) = attach.error.as_ref().filter(|_| took + UNRESPONSIVE < WHOLE_CALL) {
+            let was_put_off = error.message.ends_with("timeouts: 0)") && error.kind == ErrorKind::Unavailable;
+            ensure!(
+                !was_put_off || may_disagree(cluster, &attach),
+                "an attach on {label} gave up early: {error}"
+            );
+        }
         if let Some(error) = attach.error.as_ref().filter(|_| is_undisturbed(cluster, &attach)) {
             let unresponsive = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout);
             ensure!(!unresponsive, "an attach on {label} failed without a recent fault: {error}");
@@ -43,6 +50,14 @@ pub fn check_attaches(cluster: &mut Cluster) -> anyhow::Result<()> {
         ensure!(takes <= limit, "an attach on {label} is still pending after {takes:?}, more than {limit:?}");
     }
     Ok(())
+}
+
+/// Whether coordinators that answer may still refuse for long: faults of the network or a clone give them other views.
+fn may_disagree(cluster: &Cluster, attach: &AttachResult) -> bool {
+    let conditions = &cluster.conditions;
+    !conditions.are_normal()
+        || conditions.last_change().is_some_and(|at| at + cluster.timings.detection >= attach.began)
+        || cluster.hosts.iter().any(|host| host.has_duplicate)
 }
 
 /// The time limit starts when the host has joined. A slow disk or a failing kernel extends it.
@@ -67,14 +82,19 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
     }
 }
 
-/// When the last attempt of an attach may begin. Soon after a restart, an attach waits for the successor of a
-/// coordinator, where it would otherwise be refused.
+/// When the last attempt of an attach may begin. Soon after a restart, or after another host has come or gone, an attach
+/// waits for the new coordinator, where it would otherwise be refused.
 fn last_attempt(cluster: &Cluster, attach: &AttachResult, joined: Instant) -> Instant {
-    let has_restarted = cluster.hosts[attach.host].starts.len() > 1;
-    if has_restarted && may_lack_coordinator(cluster, attach) {
-        return attach.began.max(joined + STARTUP_PERIODS * cluster.timings.stabilization);
+    let stabilization = cluster.timings.stabilization;
+    let host = &cluster.hosts[attach.host];
+    let mut last = attach.began.max(joined);
+    if let Some(handover) = cluster.model.last_handover(&host.label()) {
+        last = last.max(handover + stabilization);
     }
-    attach.began.max(joined)
+    if host.starts.len() > 1 && may_lack_coordinator(cluster, attach) {
+        last = last.max(joined + STARTUP_PERIODS * stabilization);
+    }
+    last
 }
 
 /// Whether another host, which may coordinate what the attach needs, was down or out of reach during the attach, or so

@@ -2,6 +2,7 @@
 
 mod boot;
 mod chaos;
+mod cold_start;
 mod drift;
 mod input;
 mod interruptions;

@@ -51,6 +51,8 @@ pub struct Coordinators {
     /// When the current suspension ends. Until then this host grants nothing, because it may have missed other hosts'
     /// grants.
     suspended: Option<Instant>,
+    /// When another host last became a candidate, or ceased to be one.
+    last_handover: Option<Instant>,
     /// When the event loop last ran.
     last_run: Instant,
 }
@@ -94,6 +96,7 @@ impl Coordinators {
             alone: false,
             duplicate: None,
             suspended: None,
+            last_handover: None,
             last_run: now,
         }
     }
@@ -166,6 +169,10 @@ impl Coordinators {
             self.has_stored_hosts = true;
         }
 
+        if is_eligible(host) != self.others.get(id).is_some_and(|candidate| candidate.eligible) {
+            self.last_handover = Some(now);
+        }
+
         match self.others.get_mut(id) {
             // Before the join there are no grants to suspend.
             Some(candidate) if self.published.is_some() || !is_eligible(host) => {
@@ -224,6 +231,12 @@ impl Coordinators {
     pub fn is_starting_up(&self, now: Instant) -> bool {
         let startup = STARTUP_PERIODS * self.stabilization_period;
         self.has_stored_hosts && self.published.is_some_and(|published| now < published + startup)
+    }
+
+    /// Whether resources have changed their coordinator so recently that the new one may not grant them yet. It may have
+    /// learned of the change later than this host.
+    pub fn is_handing_over(&self, now: Instant) -> bool {
+        self.last_handover.is_some_and(|at| now < at + 2 * self.stabilization_period)
     }
 
     /// The coordinator of a resource: the live host with the highest rank.

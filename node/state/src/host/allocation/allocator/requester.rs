@@ -30,12 +30,18 @@ impl Allocator<'_> {
             // A runtime starts its containers once at boot, and does not try again.
             Next::Refused(
                 error @ (AllocationError::Unreachable { .. } | AllocationError::NotReady { .. }),
-            ) if self.coordinators.is_starting_up(self.now) => {
+            ) if self.is_worth_repeating(attempt) => {
                 attempt.restart();
                 Next::Wait(self.now + Attempt::RESPONSE_TIMEOUT, error.to_string())
             }
             next => next,
         }
+    }
+
+    /// Whether an attempt has failed only because its coordinators are not in place yet.
+    fn is_worth_repeating(&self, attempt: &Attempt) -> bool {
+        let was_put_off = attempt.timeouts == 0 && self.coordinators.is_handing_over(self.now);
+        was_put_off || self.coordinators.is_starting_up(self.now)
     }
 
     fn round_preferring_former(

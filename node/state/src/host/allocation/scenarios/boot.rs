@@ -81,3 +81,22 @@ async fn an_attach_outlasts_hosts_that_are_off_although_a_snapshot_lists_them_as
 
     assert_eq!(allocation.unwrap().address, Some(wanted));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_attach_outlasts_a_coordinator_that_joins_meanwhile() {
+    let mut world = World::empty();
+    world.start("a", &TestRegion::of(&NAMES[..2]));
+    world.start("b", &TestRegion::of(&NAMES[..2]));
+    let mut joins_at = Some(world.now + Duration::from_secs(2));
+    let wanted = address_coordinated_by(&NAMES[..3], "c");
+
+    let needed = Requirements { address: AddressRequirement::Chosen(wanted), ..requirements() };
+    let (allocation, _) = world.allocate_with("a", &needed, |world, _| {
+        if joins_at.take_if(|at| *at <= world.now).is_some() {
+            let region = TestRegion::of(&NAMES[..3]);
+            world.start("c", &region);
+            world.update_all(&region);
+        }
+    });
+    assert_eq!(allocation.unwrap().address, Some(wanted));
+}
