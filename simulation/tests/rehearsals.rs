@@ -1,0 +1,285 @@
+//! Uses `warren-sim` as an operator does, outside of the checkout.
+
+#![allow(clippy::unwrap_used, reason = "test helpers panic too")]
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// Its last line is number 9.
+const REGION: &str = r#"[zones]
+a = { hosts = 2 }
+b = { hosts = 1 }
+[apps]
+web = { on = "a-1", calls = ["api", "db"], cache = "none" }
+api = { on = "a-2 b", replicas = 2 }
+db = { on = "b" }
+
+[timeline]
+"#;
+
+struct Run {
+    directory: TempDir,
+    code: i32,
+    out: String,
+    err: String,
+}
+
+/// Runs the command in a new directory, which has `file` as `my.toml`.
+fn run(file: impl AsRef<[u8]>, arguments: &[&str]) -> Run {
+    let directory = TempDir::new().unwrap();
+    fs::write(directory.path().join("my.toml"), file).unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_warren-sim"))
+        .current_dir(&directory)
+        .args(arguments)
+        .output()
+        .unwrap();
+    Run {
+        directory,
+        code: output.status.code().unwrap(),
+        out: String::from_utf8(output.stdout).unwrap(),
+        err: String::from_utf8(output.stderr).unwrap(),
+    }
+}
+
+impl Run {
+    fn file(&self, name: &str) -> String {
+        fs::read_to_string(self.directory.path().join(name)).unwrap()
+    }
+
+    #[track_caller]
+    fn ends(&self, code: i32, words: &[&str]) {
+        let text = format!("{}{}", self.out, self.err);
+        assert!(self.code == code && words.iter().all(|word| text.contains(word)), "{}: {text}", self.code);
+    }
+}
+
+#[track_caller]
+fn result_of(file: &str) -> Value {
+    let run = run(file, &["my.toml", "--json"]);
+    run.ends(0, &[]);
+    serde_json::from_str(&run.out).unwrap()
+}
+
+#[track_caller]
+fn rehearse(timeline: &str) -> Value {
+    result_of(&format!("{REGION}{timeline}"))
+}
+
+fn last_failure_s(result: &Value, app: &str) -> f64 {
+    result["apps"][app]["outages"].as_array().unwrap().last().unwrap()["to_s"].as_f64().unwrap()
+}
+
+#[test]
+fn the_smaller_built_in_rehearsals_meet_their_expectations() {
+    for name in ["split-zones", "rolling-upgrade", "frozen-agent", "dead-relay", "power-cut"] {
+        run(run("", &["--print", name]).out, &["my.toml"]).ends(0, &["\nmet: ", "report: my.report.html"]);
+    }
+}
+
+#[test]
+fn the_outage_of_a_zone_meets_its_expectations() {
+    run("", &["zone-outage"]).ends(0, &["30 hosts", "on the other side of a cut", "host-dead"]);
+}
+
+#[test]
+fn the_file_in_the_guide_meets_its_expectations() {
+    let guide = include_str!("../../docs/guides/rehearse.md");
+    let (_, rest) = guide.split_once("```toml\n").unwrap();
+    run(rest.split_once("```").unwrap().0, &["my.toml"]).ends(0, &["\nmet: "]);
+}
+
+#[test]
+fn without_faults_no_call_fails_and_no_agent_has_a_finding() {
+    for file in [REGION.to_owned(), REGION.replace("hosts = 1", "hosts = 1, nat = true")] {
+        let result = result_of(&file);
+        assert_eq!(result["findings"], json!([]));
+        assert!(
+            result["apps"]["db"]["calls"].as_u64() > Some(100) && result["apps"]["db"]["failed"] == 0,
+            "{result}"
+        );
+    }
+}
+
+#[test]
+fn each_fault_has_its_cause() {
+    let cases = [
+        ["power-off b", "host-off"],
+        ["cut b", "cut"],
+        ["lose 100%", "loss"],
+        ["freeze a-1", "no-name-server"],
+        ["kill a-1", "no-name-server"],
+        ["stop a-1", "no-name-server"],
+        ["drain b", "no-name"],
+        ["crash db", "no-name"],
+        ["unhealthy db", "unhealthy"],
+    ];
+    for [fault, cause] in cases {
+        let result = rehearse(&format!("5s = '{fault} for 15s'"));
+        assert!(result["apps"]["db"]["causes"][cause].is_number(), "{fault}: {result}");
+        // chaos-mesh#2434: a fault stayed after its end.
+        assert!(last_failure_s(&result, "db") < 30.0, "{fault}: {result}");
+    }
+}
+
+#[test]
+fn a_client_suffers_from_a_move_for_as_long_as_it_caches() {
+    let file = format!("{REGION}5s = 'deploy db on a'");
+    assert_eq!(result_of(&file)["apps"]["db"]["failed"], 0);
+    assert!(last_failure_s(&result_of(&file.replace("none", "ttl")), "db") < 37.0);
+
+    let file = file.replace("none", "forever");
+    assert!(last_failure_s(&result_of(&file), "db") > 64.0);
+    assert_eq!(
+        result_of(&file.replace("db = {", "db = { stable_address = true,"))["apps"]["db"]["failed"],
+        0
+    );
+}
+
+#[test]
+fn a_server_outlives_its_agent_beyond_the_short_timers() {
+    assert_eq!(rehearse("1s = 'kill b for 3m'")["apps"]["db"]["failed"], 0);
+}
+
+#[test]
+fn a_new_client_cannot_reach_a_host_without_an_agent() {
+    let result = rehearse("1s = 'stop b'\n5s = 'deploy web'");
+    assert!(result["apps"]["db"]["causes"]["no-tunnel"].is_number(), "{result}");
+}
+
+/// litmus#5395, chaos-mesh#1446 and #4476: faults in parallel, and on targets that have ended.
+#[test]
+fn faults_overlap_and_each_lasts_for_its_own_time() {
+    let result = rehearse(
+        "1s = ['cut b for 10s', 'freeze b for 20s', 'deploy api']\n3s = ['stop b for 2s', 'cut b for 47s']\n\
+         4s = ['power-off b for 4s', 'kill b for 6s', 'crash db for 9s', 'upgrade b', 'drain b for 2s']",
+    );
+    assert!((46.0..58.0).contains(&last_failure_s(&result, "db")), "{result}");
+    assert!(!result["notes"].to_string().contains("not finished"), "{result}");
+}
+
+/// chaos-mesh#5092
+#[test]
+fn a_host_can_be_on_both_sides_of_a_cut() {
+    let result = rehearse("5s = 'cut a from a-1 b'");
+    assert!(last_failure_s(&result, "api") > 60.0 && last_failure_s(&result, "db") > 60.0, "{result}");
+}
+
+/// k6#1526 and #1263: the exit code was 0 in spite of a threshold, and of requests that outlasted the test.
+#[test]
+fn a_call_that_hangs_at_the_end_fails_its_expectation() {
+    let file = format!("duration = '10s'\n{REGION}9s = 'cut b'\n[[expect]]\napp = 'db'\nmax_failed = 0");
+    let run = run(file, &["my.toml"]);
+    run.ends(1, &["NOT MET: calls to db"]);
+    assert!(run.file("my.report.html").contains("Not met"));
+}
+
+/// k6#1346
+#[test]
+fn an_expectation_without_calls_is_not_met() {
+    let file = format!("{REGION}0s = 'power-off a-1'\n[[expect]]\napp = 'db'\nmax_failed = '1%'");
+    run(file, &["my.toml"]).ends(1, &["none was made", "no replica of web served"]);
+}
+
+/// madsim#201 and foundationdb#11766: randomness was used before it was seeded.
+#[test]
+fn a_seed_gives_the_same_result_alone_and_among_others() {
+    let file = format!("{REGION}5s = 'lose 40% for 30s'");
+    let alone = run(&file, &["my.toml", "--seed", "2"]).out;
+    let batch = run(&file, &["my.toml", "--seeds", "1..2"]);
+
+    let (_, lines) = alone.split_once("report:").unwrap().0.split_once('\n').unwrap();
+    assert_eq!(batch.out.matches(lines).count(), 1, "{alone}{}", batch.out);
+    assert!(batch.file("my.report.html").contains("Seed 2 passed"));
+    assert!(batch.file("my.report-2.html").contains("--seed 2"));
+}
+
+#[test]
+fn a_mistake_in_the_timeline_gets_its_line_and_a_hint() {
+    let cases = [
+        ["5s = 'cut c'", "a (a-1 to a-2), b (b-1)"],
+        ["5s = 'cut all'", "separates no hosts"],
+        ["5s = 'kill'", "hosts are missing"],
+        ["5s = 'reboot a'", "power-off"],
+        ["5 = 'cut a'", "\"30s\""],
+        ["5s = 'cut a for 2'", "not a time"],
+        ["5s = 'cut a for 9999999years'", "out of range"],
+        ["2h = 'cut a for 1m'", "does not fit"],
+        ["5s = cut a", "quotes"],
+        ["5s = 'lose 0.1'", "5%"],
+        ["5s = 'deploy shop'", "api, db, web"],
+        // openraft#1919: a fault without a target counted as injected.
+        ["5s = 'crash db on a'", "it runs on b-1"],
+    ];
+    for [line, words] in cases {
+        run(format!("{REGION}{line}"), &["my.toml"]).ends(2, &["my.toml:10: ", line, "hint: ", words]);
+    }
+}
+
+#[test]
+fn a_mistake_in_the_region_gets_its_line_and_a_hint() {
+    let cases = [
+        ["hosts = 1", "hosts = 5000", ":3: a rehearsal has at most 100 hosts"],
+        ["hosts = 1", "hosts = 0", ":3: \"0\" is not a number of hosts"],
+        ["replicas = 2", "replicas = 99999999999", ":6: a rehearsal has at most 300 replicas"],
+        ["replicas", "replica", ":6: unknown field `replica`"],
+        ["replicas = 2", "cache = 'none'", ":6: api calls no app"],
+        ["db = {", "\"d b\" = {", ":7: \"d b\" cannot be a name"],
+        ["\"api\",", "\"apu\",", ":5: there is no app \"apu\""],
+    ];
+    for [right, wrong, words] in cases {
+        run(REGION.replace(right, wrong), &["my.toml"]).ends(2, &[words, "hint: "]);
+    }
+    run([0xff, 0xfe, b'a', 0], &["my.toml"]).ends(2, &["save it as UTF-8"]);
+    run("", &["/dev/zero"]).ends(2, &["1 MB"]);
+}
+
+#[test]
+fn a_file_from_windows_works_and_its_text_stays_text() {
+    let run = run(format!("\u{feff}about = '<b>x</b>'\n{REGION}").replace('\n', "\r\n"), &["my.toml"]);
+    run.ends(0, &[]);
+    assert!(run.file("my.report.html").contains("<h1>&lt;b&gt;x"));
+}
+
+#[test]
+fn no_option_is_ignored() {
+    run(REGION, &["my.toml", "--virtual-seconds", "70"]).ends(0, &["for 1:10"]);
+    run(REGION, &["my.toml", "--hosts", "5"]).ends(2, &["--hosts does not apply"]);
+    run(REGION, &["my.toml", "--report", "my.toml"]).ends(1, &["would overwrite"]);
+    run(REGION, &["my.toml", "--report", "no/page.html"]).ends(1, &["directory does not exist"]);
+    run("", &["--json"]).ends(2, &["--json is for rehearsals"]);
+
+    let old_command =
+        ["--scenario", "cold-start", "--hosts", "2", "--members", "5", "--virtual-seconds", "90"];
+    run("", &old_command).ends(0, &["90.0 virtual s", "--members has no effect"]);
+    run("", &["--scenario", "lost-seeds", "--hosts", "3"]).ends(2, &["--hosts 5 or more"]);
+    run("", &["--scenario", "crash-loop", "--hosts", "3"]).ends(2, &["no host 3", "--hosts 8"]);
+    run("", &["--seeds", "1..1", "--hosts", "3", "--virtual-seconds", "0"])
+        .ends(0, &["never drawn: attach, "]);
+}
+
+#[test]
+fn a_failure_is_shrunk_into_a_file_that_repeats_it() {
+    // A region cannot settle while it is partitioned.
+    let steps = "{ start = 0 }, { start = 1 }, { wait = '5s' }, { jump-clock = [0, 9] }, { partition = 'halves' }, { wait = '9s' }, 'settle'";
+    let failed = run(format!("hosts = 2\nsteps = [{steps}]"), &["my.toml", "--save", "saved"]);
+    failed.ends(1, &["violated invariant 13", "of 7 steps as saved/seed-1.toml"]);
+
+    let saved = failed.file("saved/seed-1.toml");
+    assert!(saved.contains("partition") && !saved.contains("jump-clock"), "{saved}");
+    run(saved, &["my.toml"]).ends(1, &["violated invariant 13"]);
+}
+
+#[test]
+fn the_steps_of_a_random_run_repeat_it_exactly() {
+    let random = run("", &["--seed", "5", "--hosts", "4", "--virtual-seconds", "20", "--record", "steps"]);
+    random.ends(0, &["trace"]);
+
+    let mut file = "hosts = 4\ntimers = 'short'\nseed = 5\nsteps = [\n".to_owned();
+    for step in random.file("steps").lines() {
+        file += &format!("{},\n", serde_json::from_str::<toml::Value>(step).unwrap());
+    }
+    assert_eq!(run(file + "]", &["my.toml"]).out, random.out);
+}
