@@ -1,5 +1,7 @@
 //! What a client suffers while the host of its servers fails. Each fault has a region of its own, and all run at once.
 
+pub mod rehearsed;
+
 use std::io;
 use std::time::Duration;
 

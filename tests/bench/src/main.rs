@@ -49,7 +49,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// directory, which is on a real disk.
 const INSIDE: &str = "WARREN_BENCH_DIR";
 /// All benchmarks.
-const BENCHES: [&str; 25] = [
+const BENCHES: [&str; 26] = [
     "agent",
     "allocation",
     "attach",
@@ -71,8 +71,25 @@ const BENCHES: [&str; 25] = [
     "paths",
     "platform",
     "region",
+    "rehearsal",
     "runtimes",
     "simulation",
+    "tables",
+    "wear",
+];
+/// The benchmarks that `inside` runs.
+const IN_NAMESPACES: [&str; 13] = [
+    "agent",
+    "attach",
+    "audit",
+    "churn",
+    "datapath",
+    "deploy",
+    "dns",
+    "faults",
+    "growth",
+    "paths",
+    "rehearsal",
     "tables",
     "wear",
 ];
@@ -173,17 +190,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if [
-        "agent", "attach", "audit", "churn", "datapath", "deploy", "dns", "faults", "growth", "paths",
-        "tables", "wear",
-    ]
-    .into_iter()
-    .any(wanted)
-    {
-        enter(&target)
-    } else {
-        ExitCode::SUCCESS
-    }
+    if IN_NAMESPACES.into_iter().any(wanted) { enter(&target) } else { ExitCode::SUCCESS }
 }
 
 /// Prints the rows and appends them to `bench.jsonl`.
@@ -246,7 +253,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
     let paths = || simple("paths", &datapath::paths::measure);
     let (deploy, tables) = (|| simple("deploy", &deploy::measure), || simple("tables", &tables::measure));
     let audit = || simple("audit", &tables::audits);
-    let benches: [(&str, &dyn Fn() -> io::Result<()>); 12] = [
+    let benches: [(&str, &dyn Fn() -> io::Result<()>); IN_NAMESPACES.len()] = [
         ("churn", &|| simple("churn", &churn::measure)),
         ("wear", &|| simple("wear", &|| churn::wear(dir))),
         ("audit", &audit),
@@ -258,6 +265,7 @@ fn inside(dir: &Path, wanted: impl Fn(&str) -> bool) -> ExitCode {
         ("faults", &|| simple("faults", &faults::measure)),
         ("growth", &|| simple("growth", &|| growth::measure(&target))),
         ("paths", &paths),
+        ("rehearsal", &|| simple("rehearsal", &faults::rehearsed::measure)),
         ("tables", &tables),
     ];
     match benches.iter().filter(|(name, _)| wanted(name)).try_for_each(|(_, bench)| bench()) {
