@@ -21,6 +21,7 @@ use crate::model::observed::{Observed, ObservedContainer, ObservedMember, Observ
 use crate::model::op::{ContainerChange, Op};
 use crate::model::sockets::{Listener, ServedConnection};
 use crate::model::state::{InterfaceRef, NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
+use crate::tables::Installed;
 
 /// One host's kernel. Clones share their state, just as successive agents on a host share the real kernel.
 #[derive(Debug, Clone, Default)]
@@ -57,6 +58,9 @@ struct MemoryHost {
     former_keys: BTreeMap<(String, String), PublicKey>,
     /// Members whose nftables were changed by [`MemoryKernel::edit`].
     touched: BTreeSet<String>,
+    /// Members whose filter or balancer an earlier agent has installed.
+    inherited_filters: BTreeSet<String>,
+    inherited_balancers: BTreeSet<String>,
     occupied_vnis: BTreeSet<(u32, u16)>,
     fault: Option<Fault>,
     surroundings: Option<Arc<dyn Surroundings>>,
@@ -186,6 +190,13 @@ impl MemoryKernel {
     /// Sets whether [`Kernel::listeners`] and [`Kernel::abort_connections`] work. Both need optional parts of the kernel.
     pub fn set_socket_support(&self, is_supported: bool) {
         self.host().lacks_socket_support = !is_supported;
+    }
+
+    /// Imitates a restart of the agent: of the tables that exist now, it can observe only the versions.
+    pub fn forget_tables(&self) {
+        let mut host = self.host();
+        host.inherited_filters = host.interfaces.keys().map(|(_, member)| member.clone()).collect();
+        host.inherited_balancers = host.inherited_filters.clone();
     }
 
     /// Connects this kernel to a simulation.
@@ -348,6 +359,11 @@ impl Kernel for MemoryKernel {
                 .is_none()
                 .then(|| host.find(&interface.netns).map(untouched_container));
             host.interfaces.insert((network.clone(), member.clone()), interface.clone());
+            match change {
+                ContainerChange::Filter(_) => _ = host.inherited_filters.remove(member),
+                ContainerChange::Balancer { .. } => _ = host.inherited_balancers.remove(member),
+                _ => {}
+            }
             host.set_key((network.clone(), member.clone()), change);
             let networks = &mut host.state_mut().networks;
             let members = &mut networks.entry(network.clone()).or_default().members;
@@ -482,11 +498,21 @@ impl MemoryHost {
     fn member(&self, network: &str, id: &str, interface: &InterfaceRef) -> ObservedMember {
         let known = self.state.networks.get(network).and_then(|network| network.members.get(id));
         let container = self.find(&interface.netns).ok();
-        let container_state = container.map(|container| {
+        let mut container_state = container.map(|container| {
             self.container_state(network, id, interface)
                 .cloned()
                 .unwrap_or_else(|| untouched_container(container))
         });
+        if let Some(state) = &mut container_state {
+            if let Some(Installed::Known(filter)) = &state.filter
+                && self.inherited_filters.contains(id)
+            {
+                state.filter = Some(Installed::Unknown(filter.version));
+            }
+            if state.balancer.is_some() && self.inherited_balancers.contains(id) {
+                state.balancer = Some(Installed::Unknown(0));
+            }
+        }
         ObservedMember { binding: known.and_then(|known| known.binding.clone()), container: container_state }
     }
 

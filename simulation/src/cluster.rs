@@ -204,6 +204,7 @@ impl Cluster {
             pause: host.pause.clone(),
         });
         let counters = wire.counters();
+        host.kernel.forget_tables();
         host.name_servers = Arc::default();
         let environment = Environment {
             links: None,
