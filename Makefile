@@ -46,7 +46,8 @@ demo: ## three hosts on this machine, with a check for each feature; KEEP=1 leav
 test: ## unit tests, simulation, and an end-to-end test of each feature; INSTALL=0 installs no packages
 	@.ci/deps test
 	@rm -f target/left-out
-	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=$(or $(SEEDS),1..20)'; code=$$?; .ci/skips; exit $$code
+	@.ci/steps '.ci/tests quick' 'make sim HOSTS=8 SEEDS=$(or $(SEEDS),1..20)' \
+	  'make sim HOSTS=3 SEEDS=$(or $(SEEDS),1..10)'; code=$$?; .ci/skips; exit $$code
 
 test-all: ## every test, including those that CI leaves out; needs root and micromamba [RESUME=1]
 	@.ci/deps test

@@ -36,6 +36,7 @@ use node::agent::AgentState;
 use node::config::Thresholds;
 use node::daemon;
 use node::daemon::Environment;
+use node::host::model::ItemId;
 use node::store::MemoryStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -204,6 +205,9 @@ impl Cluster {
             pause: host.pause.clone(),
         });
         let counters = wire.counters();
+        if host.is_drain_unsaved {
+            host.draining = host.store.item(&ItemId::Draining).is_some();
+        }
         host.kernel.forget_tables();
         host.name_servers = Arc::default();
         let environment = Environment {
@@ -276,7 +280,7 @@ impl Cluster {
         let clone = self.add(self.hosts[host].id.clone())?;
         self.hosts[clone].store.copy_from(&self.hosts[host].store);
         self.hosts[clone].is_clone = true;
-        self.hosts[clone].draining = self.hosts[host].draining;
+        self.hosts[clone].draining = self.hosts[host].store.item(&ItemId::Draining).is_some();
         let (new, old) = (self.hosts[clone].label(), self.hosts[host].label());
         self.trace.add(format_args!("{new} is a clone of {old}"));
         Ok(clone)
@@ -399,8 +403,17 @@ impl Cluster {
 
     /// Drains a host, or ends the drain.
     pub async fn drain(&mut self, host: usize, draining: bool) -> anyhow::Result<()> {
-        self.features(host)?.region.set_draining(draining).await?;
-        self.hosts[host].draining = draining;
+        let result = self.features(host)?.region.set_draining(draining).await;
+        let host = &mut self.hosts[host];
+        host.draining = draining;
+
+        // On a full disk, the drain lasts only until a restart, and the error says so.
+        host.is_drain_unsaved = result.is_err() && host.disk_is_full;
+        if !host.is_drain_unsaved {
+            result?;
+            let is_saved = host.store.item(&ItemId::Draining).is_some() == draining;
+            ensure!(is_saved, "{} has confirmed a change of its drain that is not on disk", host.label());
+        }
         Ok(())
     }
 

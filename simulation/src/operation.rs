@@ -89,6 +89,8 @@ pub enum Operation {
     AttachWithAddress(usize, Workload, u8),
     /// Attaches a container on the first host that takes over the ordinal of the second host's member with this index.
     TakeOver(usize, usize, usize),
+    /// The same for that member's address, which is free if its host is dead.
+    TakeAddress(usize, usize, usize),
     /// Detaches a member of a host, by its index.
     Detach(usize, usize),
     /// Kills the container of a member, by its index on the host.
@@ -104,7 +106,7 @@ pub enum Operation {
     /// Gives all members of a host new keys.
     RotateKeys(usize),
 
-    /// Creates a network on a host, with a subnet of this prefix length.
+    /// Creates a network on a host, with a subnet of this prefix length. Those of different lengths do not overlap.
     CreateNetwork(usize, usize, u8),
     /// Removes a network without members, on a host.
     RemoveNetwork(usize, usize),
@@ -127,7 +129,7 @@ pub enum Operation {
     Cut(usize, usize),
     /// Drops all messages between these groups of hosts. A host in no group reaches all others.
     Partition(Vec<Vec<usize>>),
-    /// Makes a host lose the changes that others push.
+    /// Makes a host lose half of the changes that others push.
     DropPushes(usize),
     /// Ends all cuts and partitions.
     Reconnect,
@@ -164,6 +166,8 @@ pub enum Operation {
     ExpectFailedAttaches(RangeInclusive<usize>),
     /// Checks that all members still have their first address and ordinal.
     ExpectNoMoves,
+    /// Checks that a host's newest member has the address that it has chosen.
+    ExpectChosenAddress(usize),
     /// Checks how many times members changed their address or ordinal.
     ExpectMoves(usize),
     /// Checks how many times members changed their key.
@@ -345,6 +349,7 @@ impl Operation {
                 | Operation::ExpectFailedAttaches(_)
                 | Operation::ExpectWithoutRules(_)
                 | Operation::ExpectNoNetwork(_)
+                | Operation::ExpectChosenAddress(_)
                 | Operation::ExpectNoMoves
                 | Operation::ExpectMoves(_)
                 | Operation::ExpectKeyChanges(_)

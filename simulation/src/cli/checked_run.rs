@@ -76,7 +76,7 @@ async fn run_random(runner: &mut Runner, arguments: &Arguments, seed: u64) -> an
     runner.planned = duration;
 
     let mut drawn = BTreeSet::new();
-    let result = random::run(runner, &mut SmallRng::seed_from_u64(seed), duration, &mut drawn).await;
+    let result = random::run(runner, seed, duration, &mut drawn).await;
     if arguments.drawn {
         eprintln!("{}{}", seeds::DRAWN, Vec::from_iter(drawn).join(" "));
     }

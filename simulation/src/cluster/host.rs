@@ -77,6 +77,8 @@ pub struct Host {
     pub journal_torn: bool,
     /// Whether the host is drained.
     pub draining: bool,
+    /// Whether the last drain could not be saved at once.
+    pub(super) is_drain_unsaved: bool,
     /// Whether the machine is a clone of another one.
     pub is_clone: bool,
     /// When the host was revoked.
@@ -89,7 +91,7 @@ pub struct Host {
     pub(crate) revoked_agent: Option<RunningAgent>,
     /// Whether some kernel operations fail.
     pub kernel_fails: bool,
-    /// Whether the changes that other hosts push are lost.
+    /// Whether half of the changes that other hosts push are lost.
     pub(super) drops_pushes: Arc<AtomicBool>,
     /// When the agent last woke from a pause.
     pub resumed_at: Option<Instant>,
@@ -151,8 +153,8 @@ pub enum Choice {
     Ordinal(u32),
     /// The ordinal of another member.
     Takeover(u32),
-    /// The address, by its last byte.
-    Address(u8),
+    /// The address.
+    Address(Ipv4Addr),
 }
 
 /// A wall clock. It follows the virtual time and can be changed.
@@ -270,6 +272,7 @@ impl Host {
             state_lost_at: None,
             journal_torn: false,
             draining: false,
+            is_drain_unsaved: false,
             is_clone: false,
             revoked_at: None,
             is_revocation_confirmed: Arc::default(),
@@ -484,7 +487,7 @@ impl Host {
         let (ordinal, address) = match choice {
             Choice::None => (None, None),
             Choice::Ordinal(ordinal) | Choice::Takeover(ordinal) => (Some(ordinal), None),
-            Choice::Address(last) => (None, Some(Ipv4Addr::new(10, 240, 0, last))),
+            Choice::Address(address) => (None, Some(address)),
         };
         let options = AttachOptions {
             app: Some(app.into()),

@@ -137,7 +137,8 @@ fn add_moves(
     for entry in state.journal.live() {
         let address = (entry.network, entry.address);
         let before = own_addresses.insert(entry.member.clone(), address).filter(|before| *before != address);
-        if let Some(before) = before {
+        // A member also moves if its whole subnet has lost.
+        if let Some(before) = before.filter(|(_, address)| entry.claim.subnet.contains(address)) {
             let conflicts = &mut lock(observations).conflicts;
             let conflict = conflicts.entry(before).or_default();
             conflict.claimants.insert(entry.member.clone());

@@ -65,8 +65,8 @@ pub struct ExpectedMember {
     pub former_key: Option<PublicKey>,
     /// The container's network namespace.
     pub netns: PathBuf,
-    /// Whether the caller chose the address.
-    pub address_chosen: bool,
+    /// The address that the caller chose.
+    pub chosen_address: Option<Ipv4Addr>,
     /// When the attach started.
     pub requested_at: Instant,
     /// When the attach succeeded.
@@ -448,7 +448,7 @@ impl ReferenceModel {
                     entry: *entry,
                     former_key: None,
                     netns,
-                    address_chosen: request.options.address.is_some(),
+                    chosen_address: request.options.address,
                     requested_at: began,
                     attached_at: Instant::now(),
                     moves: 0,

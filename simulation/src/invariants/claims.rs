@@ -52,7 +52,7 @@ pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
         let cools_down =
             cluster.model.cooling_down(new.entry.network, cluster.cool_down()).contains(&address);
         // Cool-down does not apply if the caller chose the address, although cached DNS answers may still point to it.
-        let is_allowed = new.address_chosen || may_be_full(cluster, new);
+        let is_allowed = new.chosen_address.is_some() || may_be_full(cluster, new);
         ensure!(!cools_down || is_allowed, "{id} got {address} during its cool-down");
     }
     Ok(())
@@ -70,7 +70,7 @@ fn check_distinct(
     let host = |member: &ExpectedMember| cluster.hosts[member.host].label();
     // A caller may replace a member of a dead host by choosing its address and ordinal.
     let is_dead = cluster.hosts[old.host].was_dead_at(new.requested_at);
-    let same_address = a.address == b.address && !(is_dead && new.address_chosen);
+    let same_address = a.address == b.address && !(is_dead && new.chosen_address.is_some());
     ensure!(
         !same_address,
         "{} belongs to {new_id} on {} and {old_id} on {}",

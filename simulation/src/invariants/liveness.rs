@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use gossip::id::HostId;
 use gossip::view::RecordSource;
+use node::agent::AgentState;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Host, HostState, SEEDS, SMALL_REGION};
@@ -59,6 +60,11 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
         return Ok(());
     }
     for (observer, host, state) in cluster.agents() {
+        ensure!(
+            state.view.isolated || !looks_cut_off(&state),
+            "{} does not notice that it is cut off",
+            host.label()
+        );
         for (number, other) in cluster.hosts.iter().enumerate() {
             if must_expect_back(cluster, observer, number) {
                 let is_up = state.view.hosts.get(&other.id).is_some_and(|seen| seen.liveness.is_up());
@@ -73,6 +79,15 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Whether an agent has lost all other hosts, and at least two without notice. It then has to keep their names.
+fn looks_cut_off(state: &AgentState) -> bool {
+    let lost = state
+        .view
+        .remaining_hosts()
+        .filter(|(id, host)| **id != state.here.host && host.records.host.restart_window_s.is_none());
+    state.view.hosts_up().all(|(id, _)| *id == state.here.host) && lost.count() >= 2
 }
 
 /// Whether `observer` has seen the agent of `other` stop gracefully, and the restart window is still open.

@@ -55,6 +55,7 @@ impl Operation {
             | Pause(host)
             | Unpause(host)
             | Renumber(host)
+            | ExpectChosenAddress(host)
             | Destroy(host)
             | Replace(host)
             | CloneMachine(host)
@@ -91,7 +92,11 @@ impl Operation {
                 | ByzantineStep::Revoke(host)
                 | ByzantineStep::ExpectNamedAsForger(host),
             ) => vec![host],
-            RemoveHost(one, other) | Revoke(one, other) | Cut(one, other) | TakeOver(one, other, _) => {
+            RemoveHost(one, other)
+            | Revoke(one, other)
+            | Cut(one, other)
+            | TakeOver(one, other, _)
+            | TakeAddress(one, other, _) => {
                 vec![one, other]
             }
             AttachDelayed(ref attaches) => attaches.iter().map(|attach| attach.host).collect(),

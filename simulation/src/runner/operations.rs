@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{KERNEL_REPAIR, Runner};
 use crate::cluster::servers::{set_health, toggle_drain};
 use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
-use crate::cluster::{Choice, HostState, machines};
+use crate::cluster::{Choice, ExpectedMember, HostState, machines};
 use crate::operation::{DelayedAttach, Disk, LinkQuality, Operation, Workload};
 
 impl Runner {
@@ -73,7 +73,7 @@ impl Runner {
             Operation::Undrain(host) => cluster.drain(host, false).await?,
             Operation::RemoveHost(host, dead) => cluster.remove_host(host, dead).await?,
             Operation::CreateNetwork(host, network, prefix) => {
-                let subnet = format!("10.240.0.0/{prefix}").parse()?;
+                let subnet = format!("172.{prefix}.0.0/{prefix}").parse()?;
                 let admin = &cluster.features(host)?.networks;
                 admin.create(self.networks[network].into(), Some(subnet), true, Default::default()).await?;
             }
@@ -116,7 +116,7 @@ impl Runner {
                 self.attach(host, workload, Choice::Ordinal(ordinal))?;
             }
             Operation::AttachWithAddress(host, workload, last_byte) => {
-                self.attach(host, workload, Choice::Address(last_byte))?;
+                self.attach(host, workload, Choice::Address([10, 240, 0, last_byte].into()))?;
             }
             Operation::Detach(host, index) => {
                 let member = self.member(host, index)?;
@@ -140,6 +140,17 @@ impl Runner {
                 let old = self.cluster.model.members[&self.member(of, index)?].entry.clone();
                 let choice = Choice::Takeover(old.ordinal.unwrap_or(1));
                 self.cluster.attach(host, old.network, old.app, old.process, choice, Duration::ZERO)?;
+            }
+            Operation::TakeAddress(host, of, index) => {
+                let old = self.cluster.model.members[&self.member(of, index)?].entry.clone();
+                self.cluster.attach(
+                    host,
+                    old.network,
+                    old.app,
+                    old.process,
+                    Choice::Address(old.address),
+                    Duration::ZERO,
+                )?;
             }
             Operation::DetachAll(network) => {
                 for (id, member) in self.cluster.model.members.clone() {
@@ -260,6 +271,18 @@ impl Runner {
                         host.label()
                     );
                 }
+            }
+            Operation::ExpectChosenAddress(host) => {
+                let newest =
+                    members().filter(|member| member.host == *host).max_by_key(|member| member.requested_at);
+                let ExpectedMember { entry, chosen_address, .. } =
+                    newest.context("the host has no members")?;
+                ensure!(
+                    *chosen_address == Some(entry.address),
+                    "{} has {}, not {chosen_address:?}",
+                    entry.member,
+                    entry.address
+                );
             }
             Operation::ExpectNoMoves => ensure!(moves() == 0, "member moves: {}", moves()),
             Operation::ExpectKeyChanges(expected) => {

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use node::host::policy::RuleMode;
-use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use self::episodes::{Cast, EPISODES};
 use self::picks::{NETWORKS, choose, toggle_rule, up, with_member, workload};
@@ -29,6 +29,8 @@ const LATE_HOSTS_MAX: usize = 4;
 const ATTACHES_DURING_JOIN: usize = 16;
 const JOIN_MS: std::ops::Range<u64> = 3..14;
 const EPISODES_PER_RUN: usize = 3;
+/// How often to look for the hosts of an episode.
+const CASTINGS: usize = 5;
 
 /// The names of all that a run can draw.
 pub fn repertoire() -> BTreeSet<&'static str> {
@@ -47,10 +49,11 @@ pub fn hosts(rng: &mut SmallRng) -> u16 {
 /// of what it draws to `drawn`.
 pub async fn run(
     runner: &mut Runner,
-    rng: &mut SmallRng,
+    seed: u64,
     duration: Duration,
     drawn: &mut BTreeSet<&'static str>,
 ) -> anyhow::Result<()> {
+    let rng = &mut SmallRng::seed_from_u64(seed);
     runner.run(&Operation::VaryServers(rng.random_bool(0.6))).await?;
     start(runner, rng).await?;
     join_during_attaches(runner, rng).await?;
@@ -79,8 +82,10 @@ pub async fn run(
         cause_conflicts(runner, rng).await?;
     }
     join_during_attaches(runner, rng).await?;
-    for episode in EPISODES.sample(rng, EPISODES_PER_RUN) {
-        let Some(cast) = Cast::draw(runner, rng) else { continue };
+    // Consecutive seeds take turns, so that a few of them play every episode.
+    let first = (seed % EPISODES.len() as u64) as usize * EPISODES_PER_RUN;
+    for episode in EPISODES.iter().cycle().skip(first).take(EPISODES_PER_RUN) {
+        let Some(cast) = (0..CASTINGS).find_map(|_| Cast::draw(runner, rng)) else { continue };
         drawn.insert(episode.name);
         runner.run_all((episode.operations)(&cast, rng)).await?;
         runner.run_all([Operation::Heal, Operation::Settle]).await?;

@@ -29,6 +29,11 @@ pub(super) const EPISODES: &[Episode] = &[
     Episode { name: "broken-pair", operations: broken_pair },
     Episode { name: "new-address", operations: new_address },
     Episode { name: "lost-disk", operations: lost_disk },
+    Episode { name: "removed-too-early", operations: removed_too_early },
+    Episode { name: "full-disk", operations: full_disk },
+    Episode { name: "replaced-member", operations: replaced_member },
+    Episode { name: "interrupted-attaches", operations: interrupted_attaches },
+    Episode { name: "rival-subnets", operations: rival_subnets },
 ];
 
 /// Two running hosts with members in one network. Neither is drained.
@@ -83,7 +88,7 @@ fn failed_kernel_op(&Cast { victim, other, workload, .. }: &Cast, rng: &mut Smal
     vec![FailKernelOps(victim, 1), change, millis(300), FailKernelOps(victim, 0)]
 }
 
-/// A network with six addresses fills up, reuses addresses in cool-down, and is removed.
+/// A network with six addresses fills up, reuses addresses in cool-down, and is removed while its creator is down.
 fn small_subnet(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
     let workload = Workload { network: 2, app: 0, worker: false };
     vec![
@@ -101,8 +106,9 @@ fn small_subnet(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Ope
         ExpectMembers(2, 6),
         DetachAll(2),
         millis(1000),
+        Stop(other),
         RemoveNetwork(victim, 2),
-        Restart(other),
+        Heal,
         Settle,
         ExpectNoNetwork(2),
     ]
@@ -154,6 +160,58 @@ fn new_address(&Cast { victim, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> 
     vec![Renumber(victim)]
 }
 
-fn lost_disk(&Cast { victim, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
-    vec![Wait(SPREAD), LoseRecoverableState(victim)]
+/// The victim may be cut off at first, and then joins without its members.
+fn lost_disk(&Cast { victim, .. }: &Cast, rng: &mut SmallRng) -> Vec<Operation> {
+    let mut operations = vec![Wait(SPREAD), LoseRecoverableState(victim)];
+    if rng.random_bool(0.7) {
+        operations.extend([Suspend(victim), millis(3000)]);
+    }
+    operations
+}
+
+fn removed_too_early(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![Pause(victim), Wait(detection), RemoveHost(other, victim), millis(1000)]
+}
+
+/// No later change makes the victim write its journal.
+fn full_disk(&Cast { victim, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![SetDisk(victim, Disk::Full), Drain(victim), Heal, Settle, Undrain(victim)]
+}
+
+/// Twice, the victim returns to find a member's address given to its replacement.
+fn replaced_member(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    let round = [
+        Pause(victim),
+        Wait(detection),
+        TakeAddress(other, victim, 0),
+        millis(3000),
+        Heal,
+        Settle,
+        ExpectChosenAddress(other),
+    ];
+    [round.clone(), round].concat()
+}
+
+/// The crash finds each attach at another step.
+fn interrupted_attaches(&Cast { victim, workload, .. }: &Cast, rng: &mut SmallRng) -> Vec<Operation> {
+    let mut operations = vec![Wait(SPREAD)];
+    for _ in 0..5 {
+        operations.extend([Attach(victim, workload), millis(rng.random_range(1..6))]);
+    }
+    operations.push(Restart(victim));
+    operations
+}
+
+/// Both sides of a partition create the same network.
+fn rival_subnets(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    let workload = Workload { network: 3, app: 0, worker: false };
+    vec![
+        Suspend(victim),
+        Wait(detection),
+        CreateNetwork(victim, 3, 24),
+        CreateNetwork(other, 3, 25),
+        Attach(victim, workload),
+        Attach(other, workload),
+        millis(3000),
+    ]
 }

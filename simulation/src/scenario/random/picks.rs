@@ -64,11 +64,11 @@ pub(super) fn paused(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
     choose(runner, rng, |host| matches!(runner.cluster.hosts[host].state, HostState::Paused(_)))
 }
 
-/// Picks a running host that is drained, or that is not, and that can save a change of that.
+/// Picks a running host that is drained, or that is not.
 pub(super) fn drainable(runner: &Runner, rng: &mut SmallRng, is_drained: bool) -> Option<usize> {
     choose(runner, rng, |host| {
         let host = &runner.cluster.hosts[host];
-        host.is_running() && host.draining == is_drained && !host.disk_is_full
+        host.is_running() && host.draining == is_drained
     })
 }
 
