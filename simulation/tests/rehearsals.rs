@@ -149,6 +149,15 @@ fn a_new_client_cannot_reach_a_host_without_an_agent() {
     assert!(result["apps"]["db"]["causes"]["no-tunnel"].is_number(), "{result}");
 }
 
+#[test]
+fn the_status_names_a_stopped_agent_whose_link_is_missed_until_it_starts() {
+    let file = REGION.replace("hosts = 1", "hosts = 1, nat = true") + "1s = 'stop b for 29s'";
+    let run = run(file, &["my.toml"]);
+    let line = run.out.lines().find(|line| line.contains("host-blocked")).expect(&run.out);
+    assert!(line.contains("–0:3"), "{line}");
+    assert!(run.file("my.report.html").contains("start the agent on b-1"));
+}
+
 /// litmus#5395, chaos-mesh#1446 and #4476: faults in parallel, and on targets that have ended.
 #[test]
 fn faults_overlap_and_each_lasts_for_its_own_time() {

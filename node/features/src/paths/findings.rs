@@ -92,8 +92,13 @@ fn of_path(
 
 /// Calls avoid a host long before its silent tunnel counts as a problem.
 fn blocked_host(state: &AgentState, id: &HostId, host: &Host) -> Option<Finding> {
-    if host.liveness != Liveness::Alive || HostReach::of(&state.view, host) != HostReach::Blocked {
+    let is_heard_or_expected = matches!(host.liveness, Liveness::Alive | Liveness::Restarting);
+    if !is_heard_or_expected || HostReach::of(&state.view, host) != HostReach::Blocked {
         return None;
+    }
+    if host.liveness == Liveness::Restarting {
+        let what = format!("the agent on {id} has stopped, and the containers there do not answer");
+        return Some(Finding::warning("host-blocked", id, what, format!("start the agent on {id}")));
     }
 
     let cause = if host.records.host.engine_down { "its engine does not respond" } else { "probes are lost" };
