@@ -6,10 +6,9 @@ mod rehearse;
 mod shrink;
 
 use std::io::{self, Write as _};
-use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use clap::Parser as _;
 
 use self::arguments::Arguments;
@@ -84,9 +83,6 @@ fn run(mut arguments: Arguments, job: Job) -> anyhow::Result<ExitCode> {
     if matches!(job, Job::Rehearse(_)) && arguments.report.is_none() && !arguments.json {
         arguments.report = Some(rehearse::default_report(&arguments));
     }
-    if let Some(report) = &arguments.report {
-        check_report_path(report, arguments.scenario())?;
-    }
 
     if let Some(seeds) = arguments.seeds.clone() {
         let batch = SeedBatch {
@@ -125,18 +121,4 @@ fn identity(arguments: &Arguments) -> anyhow::Result<String> {
         words.push(format!("{:016x}", content.0));
     }
     Ok(words.join(" "))
-}
-
-/// Finds the usual mistakes before a long run.
-fn check_report_path(report: &Path, scenario: Option<&str>) -> anyhow::Result<()> {
-    let name = report.display();
-    ensure!(!report.is_dir(), "cannot write {name}: it is a directory");
-    ensure!(report.with_file_name(".").is_dir(), "cannot write {name}: its directory does not exist");
-
-    let scenario = scenario.and_then(|path| Path::new(path).canonicalize().ok());
-    ensure!(
-        scenario.is_none() || scenario != report.canonicalize().ok(),
-        "--report would overwrite the scenario {name}"
-    );
-    Ok(())
 }

@@ -234,7 +234,10 @@ impl Rehearsal<'_> {
             let app = &self.plan.apps[replica.app].name;
             errors.insert(
                 app,
-                format!("an attach of {app} on {} failed: {error}", self.plan.hosts[replica.host].id),
+                format!(
+                    "a container of {app} could not start on {}: {error}",
+                    self.plan.hosts[replica.host].id
+                ),
             );
         }
         errors.into_values().collect()
@@ -254,7 +257,10 @@ impl Rehearsal<'_> {
         }
         for (index, event) in self.plan.events.iter().enumerate() {
             if matches!(event.action, Action::Deploy { .. }) && !self.outcome.deployed.contains_key(&index) {
-                self.outcome.notes.push(format!("`{}` had not finished at the end", event.text));
+                self.outcome.notes.push(format!(
+                    "`{}` had not finished: it needs more time, or a new container cannot start",
+                    event.text
+                ));
             }
         }
         self.outcome

@@ -70,18 +70,18 @@ const SCRIPTS: &[BuiltInFile] = files!["scripts":
 const COMPUTED: &[ComputedScenario] = computed![
     "cold-start", 1, 50, scripts::cold_start, "all hosts start and attach at once";
     "large-region", 1, 1000, scripts::large_region, "the first minute of a region with --members members on each host";
-    "partition", 1, 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
+    "partition", 2, 6, scripts::partition, "two halves are separated for half a minute, and both allocate the same address";
     "drained-host", 1, 4, scripts::drained_host, "a drained host rejects containers, even after restarts, until undrained";
     "mass-redeploy", 1, 5, scripts::mass_redeploy, "several hosts attach 50 containers each, and redeploy all of them";
     "large-redeploy", 1, 6, scripts::large_redeploy, "600 members are replaced while their addresses are in cool-down";
     "full-network", 2, 2, scripts::full_network, "all 1,022 addresses of a network are taken";
     "lost-seeds", 5, 6, scripts::lost_seeds, "both seeds are lost, and the others crash and are partitioned";
     "partitioned-recovery", 2, 16, scripts::partitioned_recovery, "a host loses its state directory while it reaches only one other";
-    "key-rotation", 1, 5, scripts::key_rotation, "members get new keys, unless a host in their network is down";
+    "key-rotation", 2, 5, scripts::key_rotation, "members get new keys, unless a host in their network is down";
     "scale-out", 1, 5, scripts::scale_out, "a new host attaches 50 containers during a redeploy";
     "long-partition", 4, 6, scripts::long_partition, "the seeds are lost, and a partition lasts until each side expires the other's hosts";
-    "outdated-claims", 1, 5, scripts::outdated_claims, "a host returns and still claims resources that other hosts now hold";
-    "revoked-host", 1, 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
+    "outdated-claims", 2, 5, scripts::outdated_claims, "a host returns and still claims resources that other hosts now hold";
+    "revoked-host", 2, 6, scripts::revoked_host, "a host is revoked during a partition, and all others restart";
     "lost-rules", 1, 3, scripts::lost_rules, "all hosts reboot with damaged or deleted rules";
     "rule-changes", 1, 100, scripts::rule_changes, "measures how long changes of the rules take to reach all filters";
     "byzantine-host", 2, 5, byzantine_host::operations, "a host forges, replays, drops and floods messages and steals claims until revoked";
@@ -98,6 +98,10 @@ pub fn find(name: &str) -> anyhow::Result<Scenario> {
     if name.contains(['/', '.']) || Path::new(name).exists() {
         return Ok(Scenario::File(Source::read(Path::new(name))?));
     }
+    ensure!(
+        !Path::new(name).with_extension("toml").exists(),
+        "there is no file {name:?}; did you mean {name}.toml?"
+    );
     bail!("there is no file and no scenario {name:?}; the scenarios are\n{}", list()?)
 }
 

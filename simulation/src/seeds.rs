@@ -70,6 +70,7 @@ impl SeedBatch<'_> {
         report_undrawn(&outputs);
         if let Some(index) = self.report {
             write_index(index, &remaining, &outputs)?;
+            eprintln!("all reports: {}", index.display());
         }
         Ok(code)
     }

@@ -179,9 +179,11 @@ fn a_host_can_be_on_both_sides_of_a_cut() {
 /// k6#1526 and #1263: the exit code was 0 in spite of a threshold, and of requests that outlasted the test.
 #[test]
 fn a_call_that_hangs_at_the_end_fails_its_expectation() {
-    let file = format!("duration = '10s'\n{REGION}9s = 'cut b'\n[[expect]]\napp = 'db'\nmax_failed = 0");
+    let file = format!(
+        "duration = '10s'\n{REGION}9s = 'cut b'\n[[expect]]\napp = 'db'\ncaller = 'web'\nmax_failed = 0"
+    );
     let run = run(file, &["my.toml"]);
-    run.ends(1, &["NOT MET: calls to db"]);
+    run.ends(1, &["NOT MET: calls to db by web", "from web in a; not recovered"]);
     assert!(run.file("my.report.html").contains("Not met"));
 }
 
@@ -219,6 +221,12 @@ fn a_mistake_in_the_timeline_gets_its_line_and_a_hint() {
         ["5s = cut a", "quotes"],
         ["5s = 'lose 0.1'", "5%"],
         ["5s = 'deploy shop'", "api, db, web"],
+        ["5s = 'kill db'", "`crash db`"],
+        ["5s = 'crash a-1'", "is for apps"],
+        ["5s = 'cut a to b'", "`cut a b from c`"],
+        ["1.5m = 'cut a'", "1m30s"],
+        ["duration = '2m'", "top of the file"],
+        ["[expect]", "[[expect]]"],
         // openraft#1919: a fault without a target counted as injected.
         ["5s = 'crash db on a'", "it runs on b-1"],
     ];
@@ -256,8 +264,8 @@ fn a_file_from_windows_works_and_its_text_stays_text() {
 fn no_option_is_ignored() {
     run(REGION, &["my.toml", "--virtual-seconds", "70"]).ends(0, &["for 1:10"]);
     run(REGION, &["my.toml", "--hosts", "5"]).ends(2, &["--hosts does not apply"]);
-    run(REGION, &["my.toml", "--report", "my.toml"]).ends(1, &["would overwrite"]);
-    run(REGION, &["my.toml", "--report", "no/page.html"]).ends(1, &["directory does not exist"]);
+    run(REGION, &["my.toml", "--report", "my.toml"]).ends(2, &["would overwrite"]);
+    run(REGION, &["my.toml", "--report", "no/page.html"]).ends(2, &["directory does not exist"]);
     run("", &["--json"]).ends(2, &["--json is for rehearsals"]);
 
     let old_command =

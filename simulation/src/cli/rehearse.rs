@@ -25,6 +25,9 @@ pub fn prepare(arguments: &Arguments, source: &Source) -> anyhow::Result<Plan> {
         arguments.events.is_none() && arguments.save.is_none(),
         "--events and --save are for tests of the invariants, and {name} is a rehearsal"
     );
+    if let Some(report) = &arguments.report {
+        check_report_path(report, arguments.scenario())?;
+    }
     Ok(plan)
 }
 
@@ -58,4 +61,18 @@ pub async fn run(arguments: Arguments, plan: Plan, seed: u64) -> anyhow::Result<
         }
     }
     Ok(if is_met { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Finds the usual mistakes before a long run.
+fn check_report_path(report: &Path, scenario: Option<&str>) -> anyhow::Result<()> {
+    let name = report.display();
+    ensure!(!report.is_dir(), "cannot write {name}: it is a directory");
+    ensure!(report.with_file_name(".").is_dir(), "cannot write {name}: its directory does not exist");
+
+    let scenario = scenario.and_then(|path| Path::new(path).canonicalize().ok());
+    ensure!(
+        scenario.is_none() || scenario != report.canonicalize().ok(),
+        "--report would overwrite the scenario {name}"
+    );
+    Ok(())
 }

@@ -182,7 +182,12 @@ impl Underlay {
             Some(port) if port == TAP => {
                 let to = self.through_tap(from, fabric, frame).ok_or(PacketDrop::NoReceiver)?;
                 let is_down = links == Links::Real && !self.is_carried(from, frame.mac, to.host);
-                if is_down { Err(PacketDrop::LinkDown) } else { Ok(to) }
+                let drop = if self.is_connected(from.host, to.host) {
+                    PacketDrop::LinkDown
+                } else {
+                    PacketDrop::Cut
+                };
+                if is_down { Err(drop) } else { Ok(to) }
             }
             Some(_) => receive(from.host, &from.kernel, &from.network, frame).ok_or(PacketDrop::NoReceiver),
             None => {

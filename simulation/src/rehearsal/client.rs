@@ -150,7 +150,8 @@ impl Client {
                 Some(true)
             }
             Err(Setback::Silence(cause)) => {
-                call.obstacle = Some(cause);
+                // A call is listed under its start, so it keeps the first cause after its lookup.
+                call.obstacle = call.obstacle.filter(|first| *first != Cause::NoNameServer).or(Some(cause));
                 None
             }
         }

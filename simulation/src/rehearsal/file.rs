@@ -74,6 +74,7 @@ struct AppTable {
 #[serde(deny_unknown_fields, expecting = "a table that begins with [[expect]]")]
 struct ExpectTable {
     app: Field,
+    caller: Option<Field>,
     from: Option<Field>,
     max_failed: Option<Field>,
     max_outage: Option<Field>,
@@ -269,10 +270,20 @@ fn add_timeline(plan: &mut Plan, file: &RehearsalFile) -> Result<(), Mistake> {
     for (key, field) in &file.timeline {
         let items = field.get_ref().as_array().map_or(std::slice::from_ref(field.get_ref()), Vec::as_slice);
         let key = Words::of_key(key);
+        if ["about", "duration", "seeds"].contains(&key.text.as_str()) {
+            return Err(key.mistake(
+                format!("`{}` is not a part of the timeline", key.text),
+                "move it to the top of the file",
+            ));
+        }
+
         for item in items {
-            let text = item
-                .as_str()
-                .ok_or_else(|| key.mistake("an event is a text", r#"write 30s = "kill a-1""#))?;
+            let text = item.as_str().ok_or_else(|| {
+                key.mistake(
+                    "this is no time with an event",
+                    r#"write 1m30s = "kill a-1", without a dot in the time"#,
+                )
+            })?;
             entries.entry(key.time(Duration::ZERO..=DURATION_MAX)?).or_default().push(key.with(text));
         }
     }
@@ -322,12 +333,23 @@ fn add_expectations(plan: &mut Plan, table: &ExpectTable) -> Result<(), Mistake>
     }
 
     let from = hosts_or_all(plan, table.from.as_ref())?;
-    let subject = match &table.from {
-        Some(field) => format!("calls to {} from {}", name.text, printable(&Words::of(field).text)),
-        None => format!("calls to {}", name.text),
-    };
+    let caller = table.caller.as_ref().map(|field| Words::of(field).app(plan)).transpose()?;
+    let mut subject = format!("calls to {}", name.text);
+    if let Some(caller) = caller {
+        subject += &format!(" by {}", plan.apps[caller].name);
+    }
+    if let Some(field) = &table.from {
+        subject += &format!(" from {}", printable(&Words::of(field).text));
+    }
+
     for bound in bounds {
-        plan.expectations.push(Expectation { subject: subject.clone(), app, from: from.clone(), bound });
+        plan.expectations.push(Expectation {
+            subject: subject.clone(),
+            app,
+            caller,
+            from: from.clone(),
+            bound,
+        });
     }
     Ok(())
 }

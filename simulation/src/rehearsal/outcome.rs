@@ -1,6 +1,6 @@
 //! What happened in a rehearsal, and whether that meets its expectations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::plan::{Bound, Expectation, HostSet, Plan};
 /// A call that succeeds after this long is slow.
 const SLOW: Duration = Duration::from_secs(1);
 /// An outage ends when no call has failed for this long.
-const OUTAGE_GAP: Duration = Duration::from_secs(5);
+pub const OUTAGE_GAP: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct Outcome {
@@ -37,7 +37,7 @@ pub struct Call {
     pub began: Duration,
     pub took: Duration,
     pub has_failed: bool,
-    /// Why it failed, or what it last waited for.
+    /// Why it failed, or what it waited for.
     pub obstacle: Option<Cause>,
 }
 
@@ -79,6 +79,8 @@ pub struct Tally {
     pub failed: usize,
     pub slow: usize,
     pub outages: Periods,
+    /// The apps whose calls have failed, each with its zones.
+    pub victims: BTreeMap<String, BTreeSet<String>>,
 }
 
 pub struct Verdict {
@@ -95,7 +97,7 @@ impl Cause {
             Cause::HostOff => "the address belonged to a host that was off",
             Cause::ContainerGone => "the address belonged to a container that had stopped",
             Cause::Cut => "the address was on the other side of a cut",
-            Cause::LinkDown => "the link through NAT lacked a relay or one of its agents",
+            Cause::LinkDown => "a call through NAT needs both hosts' agents and a relay, and one was down",
             Cause::Loss => "packets were lost",
             Cause::NoTunnel => "the server ran, but one side's agent had not set up the tunnel",
             Cause::NotListening => "the server did not listen yet",
@@ -151,9 +153,22 @@ impl Tally {
         self.slow += usize::from(call.is_slow());
         if call.has_failed {
             self.failed += 1;
+            self.victims
+                .entry(plan.apps[call.caller].name.clone())
+                .or_default()
+                .insert(plan.hosts[call.host].zone.clone());
             self.outages
                 .add(call.began..plan.duration.min(call.began + plan.apps[call.caller].every), OUTAGE_GAP);
         }
+    }
+
+    /// Such as `web in a b, api in c`.
+    pub fn victims_text(&self) -> String {
+        let mut callers = Vec::new();
+        for (app, zones) in &self.victims {
+            callers.push(format!("{app} in {}", Vec::from_iter(zones.iter().map(String::as_str)).join(" ")));
+        }
+        callers.join(", ")
     }
 
     /// Such as `12 of 400 calls failed (3.0 %)`.
@@ -199,10 +214,16 @@ impl Outcome {
         plan.expectations.iter().map(|expectation| self.verdict(plan, expectation)).collect()
     }
 
-    fn verdict(&self, plan: &Plan, Expectation { subject, app, from, bound }: &Expectation) -> Verdict {
+    fn verdict(
+        &self,
+        plan: &Plan,
+        Expectation { subject, app, caller, from, bound }: &Expectation,
+    ) -> Verdict {
         let mut tally = Tally::default();
         for call in self.calls.iter().filter(|call| call.app == *app && from.contains(&call.host)) {
-            tally.add(plan, call);
+            if caller.is_none_or(|caller| caller == call.caller) {
+                tally.add(plan, call);
+            }
         }
         if tally.calls == 0 {
             return Verdict { is_met: false, text: format!("{subject}: none was made") };

@@ -150,7 +150,7 @@ fn add_findings(page: &mut Page, outcome: &Outcome) {
     let rows = outcome.findings.iter().map(|(code, seen)| {
         vec![code.clone(), count(seen.hosts.len(), "host"), seen.periods.text(), seen.example.clone()]
     });
-    page.table(&["finding", "on", "when", "first message"], rows);
+    page.table(&["finding", "reported by", "when", "first message"], rows);
 }
 
 fn add_region(page: &mut Page, plan: &Plan) {

@@ -101,6 +101,7 @@ pub struct Expectation {
     /// Which calls it is about, in words.
     pub subject: String,
     pub app: usize,
+    pub caller: Option<usize>,
     pub from: HostSet,
     pub bound: Bound,
 }

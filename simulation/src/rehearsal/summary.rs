@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use node::text::count;
 use serde_json::{Value, json};
 
-use super::outcome::{Outcome, clock};
+use super::outcome::{OUTAGE_GAP, Outcome, clock};
 use super::plan::Plan;
 
 /// Such as `30 hosts and 24 containers for 3:30`.
@@ -22,7 +22,15 @@ pub fn size(plan: &Plan) -> String {
 pub fn lines(plan: &Plan, outcome: &Outcome) -> Vec<String> {
     let mut lines = Vec::new();
     for (app, tally) in outcome.by_app(plan) {
-        lines.push(format!("{}: {}", plan.apps[app].name, tally.text()));
+        let mut line = format!("{}: {}", plan.apps[app].name, tally.text());
+        if tally.failed > 0 {
+            line += &format!(", from {}", tally.victims_text());
+        }
+        if tally.outages.0.last().is_some_and(|last| last.end + OUTAGE_GAP > plan.duration) {
+            line += "; not recovered at the end";
+        }
+        lines.push(line);
+
         for (cause, tally) in outcome.by_cause(plan, app) {
             if tally.failed > 0 {
                 lines.push(format!(
@@ -43,7 +51,7 @@ pub fn lines(plan: &Plan, outcome: &Outcome) -> Vec<String> {
     }
     for (code, seen) in &outcome.findings {
         lines.push(format!(
-            "warren status: {code} on {}, {}",
+            "warren status: {code}, reported by {}, {}",
             count(seen.hosts.len(), "host"),
             seen.periods.text()
         ));
@@ -70,6 +78,7 @@ pub fn json(plan: &Plan, outcome: &Outcome) -> Value {
             "calls": tally.calls,
             "failed": tally.failed,
             "slow": tally.slow,
+            "failed_callers": tally.victims,
             "causes": BTreeMap::from_iter(causes.map(|(cause, tally)| (cause, tally.failed))),
             "outages": Vec::from_iter(outages),
         });

@@ -27,6 +27,9 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
     let mut event =
         Event { text: printable(&text), at, until, hosts: plan.all_hosts(), action: Action::Drain };
     match verb {
+        "lose" if text.contains(" on ") => {
+            return Err(words.mistake("a loss applies to all hosts", "write `lose 5%`"));
+        }
         "lose" => event.action = Action::Lose { share: rest.share()? },
         "cut" => read_cut(plan, rest, &mut event)?,
         "upgrade" => read_upgrade(plan, rest, &mut event)?,
@@ -39,7 +42,10 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
                 "freeze" => Action::Down(Downtime::Frozen),
                 "drain" => Action::Drain,
                 _ => {
-                    return Err(words.mistake(format!("{verb:?} is no event"), format!("begin with {VERBS}")));
+                    return Err(words.mistake(
+                        format!("{verb:?} is no event"),
+                        format!("begin with {VERBS}; `for 2m` at the end undoes a fault"),
+                    ));
                 }
             };
             event.hosts = rest.hosts(plan)?;
@@ -49,6 +55,10 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
 }
 
 fn read_cut(plan: &Plan, mut words: Words, event: &mut Event) -> Result<(), Mistake> {
+    if words.each().any(|word| ["to", "and"].contains(&word.text.as_str()) && word.hosts(plan).is_err()) {
+        return Err(words.mistake("the sides of this cut are unclear", "write `cut a b from c`"));
+    }
+
     let other_side = words.take_after("from");
     event.hosts = words.hosts(plan)?;
     let from = match other_side {
@@ -81,6 +91,12 @@ fn read_app_event(plan: &Plan, verb: &str, mut words: Words, event: &mut Event) 
     if let Some(hosts) = words.take_after("on") {
         event.hosts = hosts.hosts(plan)?;
     }
+    if words.app(plan).is_err() && words.hosts(plan).is_ok() {
+        return Err(
+            words.mistake(format!("`{verb}` is for apps"), "hosts have `power-off`, `kill` and `upgrade`")
+        );
+    }
+
     let app = words.app(plan)?;
     event.action = match verb {
         "crash" => Action::Crash { app },

@@ -78,6 +78,10 @@ impl Words {
             named.retain(|host| {
                 ["all", &plan.hosts[*host].zone, plan.hosts[*host].id.as_str()].contains(&&*text)
             });
+            if named.is_empty() && self.with(&text).app(plan).is_ok() {
+                let hint = format!("`crash {text}` stops its containers; here, {}", hosts_hint(plan));
+                return Err(self.mistake(format!("{text} is an app, and not a zone or host"), hint));
+            }
             if named.is_empty() {
                 return Err(self.mistake(format!("there is no zone or host {text:?}"), hosts_hint(plan)));
             }
