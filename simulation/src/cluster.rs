@@ -422,6 +422,14 @@ impl Cluster {
         let id = self.hosts[dead].id.clone();
         self.features(host)?.region.remove_host(id.clone(), false).await?;
 
+        // A removal releases the host's members, even if they still run.
+        self.model.forget_paths(dead);
+        self.last_contact.retain(|(_, other), _| *other != dead);
+        let members = &self.model.members;
+        self.servers
+            .connections
+            .retain(|_, (server, _)| members.get(server).is_none_or(|of| of.host != dead));
+
         if matches!(self.hosts[dead].state, HostState::Destroyed(_)) {
             self.settings.settle(Setting::Removed(id), SettingValue::Flag(true));
         }

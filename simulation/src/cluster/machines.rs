@@ -90,10 +90,7 @@ pub async fn renumber(cluster: &mut Cluster, number: usize) -> anyhow::Result<()
     host.kernel.set_underlay(address, UNDERLAY_MTU);
 
     // The other hosts send to the old address until they hear of the new one.
-    let members = &cluster.model.members;
-    cluster.model.paths.retain(|(from, to), _| {
-        [from, to].into_iter().all(|id| members.get(id).is_some_and(|member| member.host != number))
-    });
+    cluster.model.forget_paths(number);
     cluster.start(number).await
 }
 

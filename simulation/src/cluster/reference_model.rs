@@ -380,6 +380,13 @@ impl ReferenceModel {
         self.pending.retain(|number, call| call.host() != host || finished.contains(number));
     }
 
+    /// Allows the paths from and to a machine to end.
+    pub(super) fn forget_paths(&mut self, host: usize) {
+        self.paths.retain(|(from, to), _| {
+            [from, to].into_iter().all(|id| self.members.get(id).is_some_and(|member| member.host != host))
+        });
+    }
+
     /// Marks all members of a machine as ended.
     pub(super) fn end_all(&mut self, host: usize, reason: EndReason) {
         let of_host = self.members.iter().filter(|(_, member)| member.host == host);

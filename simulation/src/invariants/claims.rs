@@ -145,7 +145,8 @@ pub fn check_one_holder(cluster: &Cluster) -> anyhow::Result<()> {
 /// All hosts have the same record of a network, and no two networks have the same VNI.
 fn check_networks(view: &View) -> anyhow::Result<()> {
     let mut records: BTreeMap<NetworkId, (&HostId, &NetworkRecord)> = BTreeMap::new();
-    let (mut vnis, mut balances) = (BTreeMap::<u32, NetworkId>::new(), BTreeMap::new());
+    let mut vnis = BTreeMap::<u32, NetworkId>::new();
+    let mut live_records = BTreeMap::new();
 
     // The record of a limited host has no effect, which `limits::check` verifies.
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.liveness.is_up() && !host.is_limited()) {
@@ -156,17 +157,19 @@ fn check_networks(view: &View) -> anyhow::Result<()> {
                 of == network && member.state != MemberState::Released
             };
             if host.records.members.iter().any(is_live) {
-                let balance = *balances.entry(*network).or_insert(record.balance);
-                ensure!(
-                    balance == record.balance,
-                    "{id} has {:?} for {network}, not {balance:?}",
-                    record.balance
-                );
+                let live: &NetworkRecord = live_records.entry(*network).or_insert(record);
+                let has_same_settings = live.balance == record.balance && live.created == record.created;
+                ensure!(has_same_settings, "{id} has {record:?} for {network}, not {live:?}");
             }
 
             // Each host says in `keeper` why it publishes the network itself.
             let keeper = expected.keeper.clone();
-            let record = &NetworkRecord { balance: expected.balance, keeper, ..record.clone() };
+            let record = &NetworkRecord {
+                balance: expected.balance,
+                created: expected.created,
+                keeper,
+                ..record.clone()
+            };
             ensure!(*expected == record, "{network} is {record:?} for {id}, but {expected:?} for {first}");
             let holder = *vnis.entry(record.vni).or_insert(*network);
             ensure!(holder == *network, "{network} and {holder} share VNI {}", record.vni);

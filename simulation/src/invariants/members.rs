@@ -106,7 +106,7 @@ fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::
 }
 
 /// Whether a host might still be recovering its lost state directory.
-fn is_recovering(cluster: &Cluster, number: usize) -> bool {
+pub fn is_recovering(cluster: &Cluster, number: usize) -> bool {
     let host = &cluster.hosts[number];
     let Some(lost) = host.state_lost_at else { return false };
     // Recovery starts with the join, which can be slow on a full disk.

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::CHECK_ALL_INTERVAL;
 use super::liveness::are_in_contact;
+use super::members::is_recovering;
 use crate::cluster::underlay::{Endpoint, Links, Underlay};
 use crate::cluster::{Cluster, ExpectedMember, HostState, RemovedPeer, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
@@ -85,7 +86,7 @@ pub fn check_paths(cluster: &mut Cluster) -> anyhow::Result<()> {
             }
             let sends = underlay.endpoint(sender.host, from.as_str());
             for (to, receiver) in &members {
-                if !is_steady(cluster, receiver) || may_have_expired(cluster, sender.host, receiver.host) {
+                if !is_steady(cluster, receiver) || may_have_expired(cluster, sender, receiver) {
                     continue;
                 }
                 let (pair, address) = (((*from).clone(), (*to).clone()), receiver.entry.address);
@@ -133,7 +134,7 @@ pub fn check_removed_peers(cluster: &Cluster) -> anyhow::Result<()> {
                     .iter()
                     .all(|end| is_steady(cluster, end) && !cluster.model.had_conflict(end))
                 && !receiver.may_change_key
-                && !may_have_expired(cluster, sender.host, receiver.host)
+                && !may_have_expired(cluster, sender, receiver)
                 && !may_be_unreachable(cluster, sender, (to, receiver));
             let owner = cluster.hosts[receiver.host].label();
             ensure!(!must_stay, "{from} on {} has lost its peer {to} on {owner}", host.label());
@@ -169,7 +170,8 @@ fn may_be_unreachable(
     let has_record =
         |view: &View| view.hosts.get(&owner.id).is_some_and(|host| host.records.members.contains_key(&key));
     let is_unknown = || !owner.is_running() && !cluster.agents().any(|(_, _, state)| has_record(&state.view));
-    has_other_holder || is_unknown()
+    // An agent that has lost entries, and has joined without hearing from another host, withdraws their members at first.
+    has_other_holder || is_unknown() || is_recovering(cluster, receiver.host)
 }
 
 fn members_by_network(cluster: &Cluster) -> BTreeMap<NetworkId, Vec<(&MemberId, &ExpectedMember)>> {
@@ -187,19 +189,24 @@ fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     !member.leaving && member.moves == 0 && !may_be_faulty
 }
 
-/// Whether `other` may have expired in the view of `host`, or a clone of either may have published incorrect records.
-fn may_have_expired(cluster: &Cluster, host: usize, other: usize) -> bool {
+/// Whether the receiver's host may have expired for the sender's, or a clone of either may have published incorrect records.
+fn may_have_expired(cluster: &Cluster, sender: &ExpectedMember, receiver: &ExpectedMember) -> bool {
+    let host = sender.host;
+    let other = receiver.host;
     let names = [&cluster.hosts[host].id, &cluster.hosts[other].id];
     let is_cloned = cluster.hosts.iter().any(|clone| clone.is_clone && names.contains(&&clone.id));
     let contact = cluster.last_contact.get(&(host, other));
     is_cloned
-        || host != other && contact.is_none_or(|at| at.elapsed() >= datapath_time(cluster, host, other, *at))
+        || host != other
+            && contact.is_none_or(|at| at.elapsed() >= datapath_time(cluster, sender, other, *at))
 }
 
-/// How long `host` keeps its peers on a host that has been silent since `contact`. Answered probes keep them for as long as
-/// the claims.
-fn datapath_time(cluster: &Cluster, host: usize, other: usize, contact: Instant) -> Duration {
+/// How long a member keeps its peers on a host that has been silent since `contact`. Answered probes keep them for as long as
+/// the claims, but a silent host cannot answer a newer member.
+fn datapath_time(cluster: &Cluster, sender: &ExpectedMember, other: usize, contact: Instant) -> Duration {
+    let host = sender.host;
     let is_probed = cluster.has_probes()
+        && sender.attached_at < contact
         && matches!(cluster.hosts[host].state, HostState::Running(since) if since <= contact)
         && cluster.conditions.link_since(host, other).is_some_and(|since| since <= Some(contact))
         && [host, other].iter().all(|end| !cluster.hosts[*end].is_remote());
