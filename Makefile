@@ -193,10 +193,10 @@ monitoring: ## test the status page in Chromium and Orca, and autoscaling with P
 	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test e2e -- ::page:: ::autoscaling:: --ignored --test-threads=1 --nocapture
 
-sim-slow: ## 10 seeds that derive from the commit, and those that once failed
+sim-slow: ## 10 seeds that derive from the commit, and 10 larger regions
 	@commit=$$(.ci/base) && first=$$((16#$${commit:0:7} * 100)) && seeds=$$first..$$((first + 9)) \
 	 && echo "To repeat the seeds of commit $${commit:0:8}: make sim HOSTS=8 SEEDS=$$seeds" && $(MAKE) sim HOSTS=8 SEEDS=$$seeds
-	$(CARGO) test --workspace --test scenarios -- --ignored
+	$(MAKE) sim SEEDS=1..10
 
 sim: ## real agents in a simulated region: make sim SCENARIO=FILE, or random faults with [SEEDS=1..200 HOSTS=8 SAVE=DIR]
 	$(BUILD) --bin simulation

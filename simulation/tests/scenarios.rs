@@ -52,21 +52,12 @@ fn more_byzantine_hosts() {
     assert_passes(&["--scenario", "byzantine-host", "--seeds", "2..5"]);
 }
 
-/// Reruns seeds that once failed. A seed produces a different run as the code changes, but may still catch regressions.
 #[test]
-#[ignore = "takes minutes: `make sim-slow`"]
-fn seeds_that_once_failed_pass() {
-    let eight = [
-        "26", "71", "120", "166", "243", "266", "289", "392", "457", "566", "693", "743", "781", "795",
-        "926", "961", "1126", "1265", "1319", "1350",
-    ];
-    let any = [
-        "10", "124", "143", "208", "249", "331", "349", "450", "571", "587", "649", "668", "926", "1190",
-        "1374", "1771",
-    ];
-    std::thread::scope(|scope| {
-        scope.spawn(|| any.map(|seed| assert_passes(&["--seed", seed])));
-        assert_passes(&["--seed", "9", "--hosts", "25"]);
-        eight.map(|seed| assert_passes(&["--seed", seed, "--hosts", "8"]))
-    });
+fn runs_that_once_failed_pass() {
+    let files =
+        Vec::from_iter(std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/regressions")).unwrap());
+    assert!(!files.is_empty());
+    for file in files {
+        assert_passes(&[file.unwrap().path().to_str().unwrap()]);
+    }
 }
