@@ -77,7 +77,11 @@ pub(super) async fn observe(
 }
 
 fn networks_of_suspects(view: &View) -> BTreeSet<NetworkId> {
-    let suspects = view.hosts.values().filter(|host| host.liveness == Liveness::Suspect);
+    // A probe that was lost during a fault may end after it.
+    let suspects = view.hosts.values().filter(|host| {
+        host.liveness == Liveness::Suspect
+            || (host.liveness == Liveness::Alive && host.tunnel == TunnelState::Silent)
+    });
     suspects.flat_map(|host| host.records.members.keys()).map(|(network, _)| *network).collect()
 }
 

@@ -39,8 +39,9 @@ impl Witness {
     /// For a call to `host` about a network.
     pub(super) fn new(cluster: &Cluster, host: usize, network: NetworkId) -> Witness {
         let mut others = BTreeMap::new();
-        // Shards must not read each other.
-        for other in cluster.hosts.iter().filter(|_| cluster.has_probes()) {
+        // Shards must not read each other, and a clone may replace the records that were confirmed.
+        let can_tell = cluster.has_probes() && !cluster.hosts[host].has_duplicate;
+        for other in cluster.hosts.iter().filter(|_| can_tell) {
             if let Some(confirmer) = Confirmer::of(other, network) {
                 others.insert(other.id.clone(), confirmer);
             }

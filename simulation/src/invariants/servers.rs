@@ -34,6 +34,7 @@ pub fn check_starts(cluster: &Cluster) -> anyhow::Result<()> {
         let must_wait = is_silent
             && entry.discovery.stable
             && !record.discovery.drained
+            && !record.discovery.unhealthy
             && member.requested_at.elapsed() < PATIENCE;
         ensure!(record.discovery.starting || !must_wait, "{id} is not starting, but does not listen");
         ensure!(

@@ -14,6 +14,8 @@ use crate::oracle::{LiveMember, Reach, address_holders, reach};
 
 /// How long an agent may misjudge a host: the longest pause between probes, and two lost ones.
 const MISJUDGED_MAX: Duration = Duration::from_secs(10);
+/// The same if one of the two is remote, which makes probes rarer and slower.
+const REMOTE_MISJUDGED_MAX: Duration = Duration::from_secs(15);
 
 pub fn check(cluster: &mut Cluster) -> anyhow::Result<()> {
     if !cluster.has_probes() {
@@ -42,8 +44,10 @@ pub fn check(cluster: &mut Cluster) -> anyhow::Result<()> {
             }
             let pair = (number, other.clone());
             let since = cluster.misjudged_since.get(&pair).copied().unwrap_or_else(Instant::now);
+            let is_remote = host.is_remote() || state.view.hosts[other].is_remote();
+            let limit = if is_remote { REMOTE_MISJUDGED_MAX } else { MISJUDGED_MAX };
             ensure!(
-                since.max(cluster.conditions.last_disturbance()).elapsed() < MISJUDGED_MAX,
+                since.max(cluster.conditions.last_disturbance()).elapsed() < limit,
                 "{} takes {other} for {reach:?}, which all packets between them contradict",
                 host.label()
             );
