@@ -95,7 +95,7 @@ impl<K: Kernel> Members<K> {
         let builds = BuildQueue::start(handle, registry);
         let recovery = Recovery::start(handle, registry, kernel.clone(), search, builds.pause.clone());
         let (pending, starts) = (PendingAttaches::default(), Starts::start(handle, registry, &kernel));
-        departures::start(handle, registry, &kernel);
+        departures::start(handle, registry, &kernel, recovery.clone());
         stopping::start(handle, registry);
         let members = Arc::new(Members {
             handle: handle.clone(),

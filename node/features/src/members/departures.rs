@@ -16,6 +16,8 @@ use node_state::host::projection;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::recover::Recovery;
+
 /// Listing a container's sockets scans those of the whole host. A pause after each round keeps that cheap on a full host.
 const PAUSE_FACTOR: u32 = 50;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -77,7 +79,12 @@ impl KnownAddresses {
     }
 }
 
-pub(super) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
+pub(super) fn start<K: Kernel>(
+    handle: &Handle,
+    registry: &mut Registry,
+    kernel: &Arc<K>,
+    recovery: Arc<Recovery<K>>,
+) {
     let (failure, failed) = watch::channel(None::<FailedAbort>);
     registry.findings.add(move |state, _| {
         // A restarted container has the same name, but is another member.
@@ -85,13 +92,25 @@ pub(super) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel:
             failed.borrow().clone().filter(|of| state.journal.live().any(|e| e.member == of.member));
         Vec::from_iter(current.map(|of| of.finding))
     });
-    registry.spawn(follow(handle.clone(), kernel.clone(), failure));
+    registry.spawn(follow(handle.clone(), kernel.clone(), recovery, failure));
 }
 
-async fn follow<K: Kernel>(handle: Handle, kernel: Arc<K>, failure: watch::Sender<Option<FailedAbort>>) {
+async fn follow<K: Kernel>(
+    handle: Handle,
+    kernel: Arc<K>,
+    recovery: Arc<Recovery<K>>,
+    failure: watch::Sender<Option<FailedAbort>>,
+) {
     let (mut tick, mut seen, mut before) = (interval(TICK), std::sync::Weak::new(), BTreeMap::new());
+    let mut is_recovering = recovery.is_pending();
     loop {
         tick.tick().await;
+        // Recovered members have missed the rounds so far.
+        if is_recovering && !recovery.is_pending() {
+            is_recovering = false;
+            before.clear();
+        }
+
         let view = Arc::downgrade(&handle.state.borrow().view);
         if std::mem::replace(&mut seen, view).ptr_eq(&seen) {
             continue;

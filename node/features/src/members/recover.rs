@@ -89,6 +89,11 @@ impl<K: Kernel> Recovery<K> {
         recovery
     }
 
+    /// Whether members may still be missing from the journal.
+    pub(super) fn is_pending(&self) -> bool {
+        self.lock().is_some()
+    }
+
     /// Prevents the recovery of a member that is missing from the journal. Returns whether recovery was still possible.
     pub(super) fn exclude(&self, local: &HostState, member: &MemberId) -> bool {
         let mut search = self.lock();
