@@ -8,6 +8,7 @@ use std::time::Duration;
 use gossip::id::{HostId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
 use gossip::trust::key::VerifyingKey;
+use gossip::view::RecordSource;
 use gossip::view::{Host, HostRecords};
 use gossip::{Liveness, View};
 use node_agent::{Handle, TICK, interval};
@@ -75,13 +76,11 @@ impl Succession {
         self
     }
 
-    /// Notes the networks of hosts that were removed, revoked, forgotten or replaced.
+    /// Notes the networks of hosts that were removed, revoked, forgotten or replaced, or that have lost their state.
     fn find_orphans(&mut self, view: Arc<View>, now: Instant) {
         for change in view.host_changes_since(&self.view) {
-            let is_replaced = change
-                .old
-                .zip(change.new)
-                .is_some_and(|(old, new)| old.generation != new.generation && key(old) != key(new));
+            let is_replaced =
+                change.old.zip(change.new).is_some_and(|(old, new)| may_have_lost_state(old, new));
             let last_view = match change.new {
                 Some(_) if view.removed_hosts.contains_key(change.host) => &view,
                 Some(_) if !is_replaced => continue,
@@ -89,13 +88,16 @@ impl Succession {
             };
 
             let host = &last_view.hosts[change.host];
+            // A host that was down has to fetch the removals first.
+            let since = if is_replaced && host.source == RecordSource::Disk { now + TURN } else { now };
             let records: &HostRecords = last_view.removed_hosts.get(change.host).unwrap_or(&host.records);
             for network in
                 host.records.networks.keys().filter(|network| !host.is_limited() && records.keeps(**network))
             {
-                if let Some(record) = Networks::settings(last_view, *network) {
+                let is_still_kept = is_replaced && change.new.is_some_and(|new| new.records.keeps(*network));
+                if !is_still_kept && let Some(record) = Networks::settings(last_view, *network) {
                     let former_keeper = change.host.clone();
-                    self.orphans.insert(*network, OrphanedNetwork { record, former_keeper, since: now });
+                    self.orphans.insert(*network, OrphanedNetwork { record, former_keeper, since });
                 }
             }
         }
@@ -119,6 +121,12 @@ impl Succession {
             inherit(local, *network, orphan.record.clone());
         }
     }
+}
+
+/// Whether a network that the `new` records lack is lost, unless a removal says otherwise. Older agents list no removals.
+fn may_have_lost_state(old: &Host, new: &Host) -> bool {
+    let lists_removals = old.records.host.removals.is_some();
+    old.generation != new.generation && (lists_removals || key(old) != key(new))
 }
 
 fn key(host: &Host) -> Option<VerifyingKey> {
