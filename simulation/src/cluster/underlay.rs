@@ -53,7 +53,7 @@ pub enum Links {
 /// Why a packet does not arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketDrop {
-    /// The sender has no WireGuard peer for the address.
+    /// The sender has no route or no WireGuard peer for the address.
     NoPeer,
     /// The network between the machines is cut.
     Cut,
@@ -126,7 +126,14 @@ impl Underlay {
         }
 
         let destination = IpAddr::V4(address);
-        let peer = own.peers.iter().find(|(_, peer)| peer.allowed_ips.iter().any(|ip| *ip == destination));
+        if !from
+            .container()
+            .is_some_and(|container| container.routes.keys().any(|route| route.contains(&destination)))
+        {
+            return Err(PacketDrop::NoPeer);
+        }
+
+        let peer = own.peers.iter().find(|(_, peer)| peer.allowed_ips.contains(&destination));
         let (key, peer) = peer.ok_or(PacketDrop::NoPeer)?;
         let to = self.send_frame(from, *peer.endpoint.ok_or(PacketDrop::NoPeer)?.ip(), links)?;
 

@@ -264,9 +264,11 @@ impl Runner {
                 ensure!(without.len() == *expected, "hosts without rules: {without:?}");
             }
             Operation::ExpectNoNetwork(network) => {
+                let network = self.networks[*network];
                 for (_, host, state) in self.cluster.agents() {
+                    let is_kept = state.view.hosts_up().any(|(_, keeper)| keeper.records.keeps(network));
                     ensure!(
-                        !state.view.is_in_use(self.networks[*network]),
+                        !is_kept && !state.view.is_in_use(network),
                         "{} still has the network",
                         host.label()
                     );

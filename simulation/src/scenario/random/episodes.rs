@@ -73,8 +73,10 @@ fn millis(millis: u64) -> Operation {
 fn late_confirmation(&Cast { victim, other, workload, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
     vec![
         DropPushes(victim),
+        DropPushes(other),
         SlowKernel(victim, Duration::from_millis(30)),
         ToggleDrain(other, 0),
+        ToggleDrain(victim, 0),
         millis(1000),
         Attach(other, workload),
         millis(1000),
@@ -178,18 +180,14 @@ fn full_disk(&Cast { victim, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
     vec![SetDisk(victim, Disk::Full), Drain(victim), Heal, Settle, Undrain(victim)]
 }
 
-/// Twice, the victim returns to find a member's address given to its replacement.
+/// A host returns to find a member's address given to its replacement: the victim twice, and then the other one.
 fn replaced_member(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
-    let round = [
-        Pause(victim),
-        Wait(detection),
-        TakeAddress(other, victim, 0),
-        millis(3000),
-        Heal,
-        Settle,
-        ExpectChosenAddress(other),
-    ];
-    [round.clone(), round].concat()
+    let mut operations = Vec::new();
+    for [silent, heir] in [[victim, other], [victim, other], [other, victim]] {
+        operations.extend([Pause(silent), Wait(detection), TakeAddress(heir, silent, 0), millis(3000)]);
+        operations.extend([Heal, Settle, ExpectChosenAddress(heir)]);
+    }
+    operations
 }
 
 /// The crash finds each attach at another step.
