@@ -35,6 +35,8 @@ const JOIN_TIME: Duration = Duration::from_secs(5);
 const START_MAX: Duration = Duration::from_secs(360);
 /// A network has a short TTL for a minute after a change. That would make caching clients look better than they are.
 const REST_TIME: Duration = Duration::from_secs(62);
+/// How often an agent with the default timers probes a tunnel that works.
+const PROBE_PERIOD: Duration = Duration::from_secs(4);
 /// These findings ask the transport for its links. The simulated one has none, so they would be there all the time.
 const NEED_REAL_LINKS: [&str; 2] = ["relays-unreachable", "path-missing"];
 
@@ -80,7 +82,7 @@ impl Rehearsal<'_> {
         self.cluster.set_distances(&plan.round_trips, 0.0);
 
         // Real agents do not gossip and probe in lockstep.
-        let spread = Duration::from_secs(4) / plan.hosts.len() as u32;
+        let spread = PROBE_PERIOD / plan.hosts.len() as u32;
         for host in plan.seeds.iter().chain(&(&plan.all_hosts() - &plan.seeds)) {
             self.cluster.start(*host).await?;
             self.wait(spread.mul_f64(rand::random())).await;
@@ -108,7 +110,7 @@ impl Rehearsal<'_> {
         }
 
         // A fault comes at any moment between two probes.
-        self.wait(REST_TIME + TICK * rand::random_range(0..40)).await;
+        self.wait(REST_TIME + PROBE_PERIOD.mul_f64(rand::random())).await;
         Ok(())
     }
 

@@ -15,7 +15,8 @@ use super::SLOW;
 use crate::report::{Row, Samples};
 use crate::simulation::start;
 
-const RUNS: u64 = 5;
+/// Single outages differ by up to the 4 s between two probes.
+const RUNS: u64 = 11;
 const FAULT_S: u64 = 30;
 const DURATION_S: u64 = 45;
 /// The time between two calls to one name.
