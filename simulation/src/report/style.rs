@@ -25,7 +25,7 @@ td.prose { white-space: normal; }
   background: var(--paper); border: 1px solid var(--line); border-radius: 8px; padding: 4px 28px 8px 18px; --fine: #cfe9d9; }
 .lanes h3 { grid-column: 1 / -1; font-size: 14px; margin: 10px 0 0; }
 .lane { position: relative; height: 16px; background: linear-gradient(90deg, var(--line) 1px, var(--ground) 0) 0 0 / var(--step); }
-.lane.tall { height: 48px; } .lane i { position: absolute; bottom: 0; min-width: 2px; min-height: 2px; }
+.lane.tall { height: 48px; } .lane i { position: absolute; bottom: 0; box-sizing: content-box; padding-right: 0.1px; min-width: 2px; min-height: 2px; }
 .axis { grid-column: 2; position: relative; height: 20px; color: var(--soft); } .axis time { position: absolute; translate: -50%; }
 .error { background: #fdecec; border-left: 5px solid var(--bad); padding: 12px 16px; white-space: pre-wrap; font-size: 14px; }
 .filter { margin: 8px 0; } .filter input { font: inherit; padding: 5px 9px; width: 26em; border: 1px solid var(--line); border-radius: 6px; }
