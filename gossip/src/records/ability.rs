@@ -19,6 +19,8 @@ pub enum Ability {
     Catalog,
     /// Listing and withdrawing invitations.
     ListInvitations,
+    /// Storing the access lists of other hosts.
+    AccessLists,
 }
 
 impl Ability {
@@ -29,6 +31,7 @@ impl Ability {
             Ability::Limits => Version::new(0, 5, 0),
             Ability::Internal | Ability::Catalog => Version::new(0, 7, 0),
             Ability::ListInvitations => Version::new(0, 8, 0),
+            Ability::AccessLists => Version::new(0, 9, 0),
         }
     }
 

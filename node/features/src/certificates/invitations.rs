@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use gossip::id::HostId;
-use gossip::trust::key::VerifyingKey;
 use gossip::{Ability, Limit, unix_s};
 use node_agent::{AgentState, Handle, HostRequest, Registry, lost_at_restart};
 use node_state::error::Error;
+pub use node_state::host::model::invitation_id;
 use node_state::host::model::{ItemFile, ItemId};
 use node_state::text::schema;
 use schemars::JsonSchema;
@@ -89,11 +89,6 @@ struct WithdrawInvitation(String);
 impl HostRequest for WithdrawInvitation {
     const NAME: &'static [&'static str] = &["invitations", "withdraw"];
     type Response = Result<(), Error>;
-}
-
-/// The id of the invitation with this public key.
-pub fn invitation_id(key: &VerifyingKey) -> String {
-    format!("{:012x}", key.0[..6].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
 }
 
 impl InvitationList {

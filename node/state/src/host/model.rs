@@ -1,6 +1,7 @@
 //! The data that the rest of the agent works on. Pure.
 
 mod absent;
+mod access;
 mod entry;
 mod former_addresses;
 mod forward;
@@ -13,12 +14,13 @@ mod paths;
 mod removals;
 
 pub use absent::AbsentHost;
+pub use access::{AccessEntry, AccessKey, AccessKind, AccessList, AccessLists};
 pub use entry::{Entry, PlacementId, RuntimeEndpoint};
 pub use former_addresses::FormerAddresses;
 pub use forward::{Forward, ForwardCommand, ForwardedPort, PortAddress};
 pub use guest::{Guest, GuestBook, GuestNetwork};
 pub use inventory::{Inventories, Inventory, LabelHashes, RuntimeLabels};
-pub use invitations::{INVITATION_LIFETIME_MAX, Invitations, OpenInvitation};
+pub use invitations::{INVITATION_LIFETIME_MAX, Invitations, OpenInvitation, invitation_id};
 pub use item::{HostItem, HostItems, Item, ItemFile, ItemId};
 pub use journal::Journal;
 pub(crate) use journal::{overlap, shadowed};

@@ -101,6 +101,11 @@ struct ValidPeriod {
     to: i64,
 }
 
+/// The id of the invitation with this public key.
+pub fn invitation_id(key: &VerifyingKey) -> String {
+    format!("{:012x}", key.0[..6].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
+}
+
 /// Whether a readmission of this time applies now.
 fn is_in_force(since: i64, now: i64) -> bool {
     (since - CLOCK_SLACK_S..since + READMISSION_S).contains(&now)
@@ -120,6 +125,20 @@ impl Invitations {
     /// Ends an invitation for good.
     pub fn withdraw(&mut self, key: &VerifyingKey) {
         self.withdrawn.extend(self.open.remove_entry(key));
+    }
+
+    /// How many more hosts may join with an invitation before it expires.
+    pub fn uses_left(&self, key: &VerifyingKey) -> usize {
+        self.open.get(key).map_or(0, |open| open.uses.saturating_sub(open.used_by.len()))
+    }
+
+    /// Takes uses from an invitation, because hosts have joined with it that this one no longer knows of.
+    pub fn set_uses_left(&mut self, key: &VerifyingKey, uses_left: usize) {
+        if uses_left == 0 {
+            self.withdraw(key);
+        } else if let Some(open) = self.open.get_mut(key) {
+            open.uses = open.used_by.len() + uses_left;
+        }
     }
 
     /// Whether an operator has ended an invitation.

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::id::{HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::NetworkRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    AbsentHost, Entry, FormerAddresses, Forward, Guest, GuestBook, Inventories, Invitations, LearnedPaths,
-    Removals,
+    AbsentHost, AccessLists, Entry, FormerAddresses, Forward, Guest, GuestBook, Inventories, Invitations,
+    LearnedPaths, Removals,
 };
 use crate::host::policy::{Denials, Enforcement, Rulebook};
 
@@ -65,6 +65,8 @@ pub struct HostItems {
     pub forwards: Arc<BTreeMap<String, Forward>>,
     /// The laptops and phones that may connect.
     pub guest_book: Option<Arc<GuestBook>>,
+    /// The access that this host and the others have given.
+    pub access: Arc<AccessLists>,
 }
 
 impl HostItems {
@@ -86,12 +88,21 @@ impl HostItems {
             (ItemFile::DENIALS, &mut self.denials),
             (ItemFile::FORWARDS, &mut self.forwards),
             (ItemFile::GUESTS, &mut self.guest_book),
+            (ItemFile::ACCESS, &mut self.access),
         ]
     }
 
     /// All guests, also expired ones.
     pub fn guests(&self) -> impl Iterator<Item = &Guest> {
         self.guest_book.iter().flat_map(|book| book.guests.values())
+    }
+
+    /// Removes a guest, and the gate's key with the last one. Returns whether the guest existed.
+    pub fn remove_guest(&mut self, name: &ProcessType) -> bool {
+        let existed =
+            self.guest_book.as_mut().is_some_and(|book| Arc::make_mut(book).guests.remove(name).is_some());
+        self.guest_book.take_if(|book| book.guests.is_empty());
+        existed
     }
 
     /// The items to store. An empty field has none.
@@ -143,6 +154,8 @@ impl ItemFile {
     pub const FORWARDS: Self = Self { name: "forwards.json", is_essential: true };
     /// For [`HostItems::guest_book`].
     pub const GUESTS: Self = Self { name: "guests.json", is_essential: true };
+    /// For [`HostItems::access`].
+    pub const ACCESS: Self = Self { name: "access.json", is_essential: false };
     const INHERITED: Self = Self { name: "inherited.json", is_essential: false };
     const REMOVED_ELSEWHERE: Self = Self { name: "removed-elsewhere.json", is_essential: false };
     const INVENTORIES: Self = Self { name: "inventory.json", is_essential: false };

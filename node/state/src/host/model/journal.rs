@@ -35,6 +35,8 @@ pub struct Journal {
     removed_networks: Vec<NetworkId>,
     /// How often this run of the agent has changed the region's removals.
     removal_changes: u16,
+    /// Whether this run of the agent has tried to compare its access list with the region's copy.
+    pub has_compared_access: bool,
     /// What the journal holds besides members and networks.
     pub host: HostItems,
     /// Networks that changed as a whole since [`take_changed`](Self::take_changed).
