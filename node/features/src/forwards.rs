@@ -30,6 +30,7 @@ use self::launch::launch;
 use self::probe::{ProbeTargets, TargetState, probe_targets};
 pub use self::report::ForwardRow;
 use self::status::{ForwardStatus, StatusFile, remove_sockets};
+use crate::access::{tracked, wait_until_compared};
 use crate::catalog::{LocalCatalog, exposed};
 use crate::networks::records::is_removed;
 
@@ -205,11 +206,14 @@ impl Forwards {
     }
 
     async fn store(&self, id: String, forward: Option<Forward>) -> Result<(), Error> {
-        self.handle.change(|local| set_forward(local, id, forward)).await?;
+        self.handle.change(|local| tracked(local, |local| set_forward(local, id, forward))).await?;
         self.handle.wait_for_disk(ItemId::Host(ItemFile::FORWARDS)).await.map_err(lost_at_restart)
     }
 
     async fn keep_running(&self) {
+        // This fails only while the agent stops.
+        _ = wait_until_compared(&self.handle).await;
+
         let mut tick = interval(TICK);
         loop {
             tick.tick().await;

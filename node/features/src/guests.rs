@@ -40,6 +40,7 @@ use self::listing::ListGuests;
 use self::report::GuestReport;
 pub use self::request::{GUESTS_MAX, GuestRequest};
 pub use self::row::{GuestRow, GuestState};
+use crate::access::wait_until_compared;
 use crate::members::Members;
 
 /// How late an expiry may take effect.
@@ -222,6 +223,12 @@ impl<K: Kernel> Guests<K> {
     }
 
     async fn keep_built(&self) -> Result<(), Error> {
+        // Guests that are still attached need not wait.
+        let turn = self.turn.lock().await;
+        self.update_namespaces().await;
+        drop(turn);
+        wait_until_compared(&self.handle).await?;
+
         loop {
             let turn = self.turn.lock().await;
             self.update_namespaces().await;

@@ -3,6 +3,7 @@
 //! A feature changes the host's state only through the event loop. It never calls the agent's API or a container runtime, so the
 //! simulation can run it.
 
+pub mod access;
 #[allow(missing_docs, reason = "public only for the crates of `node`")]
 pub mod assembly;
 #[allow(missing_docs, reason = "public only for the crates of `node`")]

@@ -37,6 +37,7 @@ pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
 pub(crate) use revocation::expel;
 
+use crate::access;
 use crate::certificates::HostNames;
 
 /// How often to repeat the warning that no other host is responding.
@@ -88,6 +89,7 @@ impl Presence {
         registry.spawn(presence.clone().expire_removals());
         registry.spawn(memory::keep(handle.clone(), identity.clone()));
         removal_sync::start(handle, registry);
+        access::start(handle, registry);
         if !joiner.seeds.is_empty() {
             registry.spawn(warn_if_isolated(handle.clone(), joiner.seeds.join(", "), timings.stabilization));
         }

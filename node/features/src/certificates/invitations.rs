@@ -13,6 +13,8 @@ use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::tracked;
+
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Includes a write to a slow disk.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -173,7 +175,9 @@ async fn withdraw_own(handle: &Handle, asker: &HostId, id: &str) -> Result<(), E
         return Err(Error::not_found(format!("{} has no invitation {id}", handle.host)));
     };
 
-    handle.change(move |local| local.journal_mut().host.invitations.withdraw(&key)).await?;
+    handle
+        .change(move |local| tracked(local, |local| local.journal_mut().host.invitations.withdraw(&key)))
+        .await?;
     tracing::info!(id, %asker, "withdrew an invitation");
     handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(lost_at_restart)
 }

@@ -21,6 +21,7 @@ use super::clocks::accepted_time_s;
 use super::names::HostNames;
 use super::readmission::{WaitingHosts, readmit};
 use super::renewal::{CertificateRequest, renew_certificate};
+use crate::access::{tracked, wait_until_compared};
 use crate::paths::plan::{from_outside, relays, tcp_port};
 
 /// Maximum number of seed addresses sent to a new host.
@@ -148,9 +149,10 @@ impl Issuer {
             CertificateRequest::Join(signed) => {
                 let request = JoinRequest::verify(&signed).ok_or(JoinRefused::Altered)?;
                 let (host, key) = (request.wanted.host.clone(), request.key);
+                wait_until_compared(&self.handle).await.map_err(failed)?;
                 let limit = self
                     .handle
-                    .change(move |local| redeem(local, &identity, &request))
+                    .change(move |local| tracked(local, |local| redeem(local, &identity, &request)))
                     .await
                     .map_err(failed)??;
                 (host, key, limit)
@@ -216,7 +218,7 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
             if let Some(now) = accepted_time_s(local)
                 && local.journal.host.invitations.has_obsolete(now)
             {
-                local.journal_mut().host.invitations.forget_obsolete(now);
+                tracked(local, |local| local.journal_mut().host.invitations.forget_obsolete(now));
             }
 
             let expiry = Some(identity.certificate().validity.to);
@@ -254,7 +256,7 @@ fn invite(
         .with_ephemeral(invitation.ephemeral)
         .with_relay(hints);
     let key = token.key().verifying_key();
-    local.journal_mut().host.invitations.add(key, invitation);
+    tracked(local, |local| local.journal_mut().host.invitations.add(key, invitation));
     token
 }
 

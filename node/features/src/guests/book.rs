@@ -9,6 +9,7 @@ use node_state::host::HostState;
 use node_state::host::model::{Guest, GuestBook};
 
 use super::entrance::GuestSighting;
+use crate::access::tracked;
 use crate::certificates::clocks::accepted_time_s;
 
 /// How old the stored time of a guest's last visit may get. Each update is a write to the disk.
@@ -16,19 +17,19 @@ const LAST_SEEN_PRECISION_S: u64 = 3600;
 
 /// Returns the gate's key.
 pub(super) fn insert(local: &mut HostState, guest: Guest) -> PublicKey {
-    let stored = &mut local.journal_mut().host.guest_book;
-    let book = stored
-        .get_or_insert_with(|| Arc::new(GuestBook { key: PrivateKey::generate(), guests: BTreeMap::new() }));
-    Arc::make_mut(book).guests.insert(guest.name.clone(), guest);
-    book.key.public()
+    tracked(local, |local| {
+        let stored = &mut local.journal_mut().host.guest_book;
+        let book = stored.get_or_insert_with(|| {
+            Arc::new(GuestBook { key: PrivateKey::generate(), guests: BTreeMap::new() })
+        });
+        Arc::make_mut(book).guests.insert(guest.name.clone(), guest);
+        book.key.public()
+    })
 }
 
 /// Returns whether the guest existed.
 pub(super) fn remove(local: &mut HostState, name: &ProcessType) -> bool {
-    let stored = &mut local.journal_mut().host.guest_book;
-    let existed = stored.as_mut().is_some_and(|book| Arc::make_mut(book).guests.remove(name).is_some());
-    stored.take_if(|book| book.guests.is_empty());
-    existed
+    tracked(local, |local| local.journal_mut().host.remove_guest(name))
 }
 
 /// Whether [`update`] would change a guest at this time.
