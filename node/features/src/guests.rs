@@ -8,6 +8,7 @@ mod endpoint;
 mod entrance;
 mod file;
 mod listing;
+mod moving;
 mod notes;
 mod report;
 mod request;
@@ -129,6 +130,7 @@ impl<K: Kernel> Guests<K> {
             now_s(),
         )?;
 
+        let replaced = moving::replaced_by(&guest, &self.handle.snapshot());
         let stored = guest.clone();
         let gate_key = self.handle.change(|local| book::insert(local, stored)).await?;
         if let Err(error) = self.build_new(&guest).await {
@@ -139,6 +141,15 @@ impl<K: Kernel> Guests<K> {
         tracing::info!(guest = %guest.name, expires_s = guest.expires_s, "added a guest");
 
         let state = self.handle.snapshot();
+        let mut notes = Vec::from_iter(replaced.iter().filter_map(|former| former.note(&state)));
+        notes.extend(notes::about(&guest, &self.config, &state));
+        if !replaced.is_empty() {
+            self.handle.change(move |local| moving::withdraw(local, &replaced)).await?;
+            // The new guest exists, so its file has to be shown.
+            let saved = self.handle.wait_for_disk(ItemId::Host(ItemFile::ACCESS)).await;
+            notes.extend(saved.err().map(|error| error.one_line()));
+        }
+
         let known = &state.networks;
         let networks = Vec::from_iter(
             guest.networks.iter().filter_map(|joined| known.get(joined.network.id(&state.here.region))),
@@ -147,7 +158,7 @@ impl<K: Kernel> Guests<K> {
             row: self.report(&state).row(&guest),
             file: file::text(&guest, &device_key, gate_key, &networks),
             port: guest.port,
-            notes: notes::about(&guest, &self.config, &state),
+            notes,
         })
     }
 

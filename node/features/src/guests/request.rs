@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::access::{GuestAccess, clock_tolerance_s};
-use super::endpoint;
+use super::{endpoint, moving};
 use crate::members::attach::web;
 use crate::networks::records::is_removed;
 
@@ -79,7 +79,7 @@ impl GuestRequest {
             }
         };
 
-        Ok(Guest {
+        let guest = Guest {
             name: self.name,
             public_key,
             networks,
@@ -92,7 +92,9 @@ impl GuestRequest {
             expires_s: self.lifetime_s.map(|lifetime_s| now_s + lifetime_s),
             has_expired: false,
             last_seen_s: None,
-        })
+        };
+        check_namesakes(&guest, state)?;
+        Ok(guest)
     }
 
     fn check_networks(&self, state: &AgentState) -> Result<Vec<GuestNetwork>, Error> {
@@ -153,21 +155,6 @@ impl GuestRequest {
             return Err(Error::conflict(format!("this host has reached the limit of {GUESTS_MAX} guests"))
                 .hint("remove one with `warren guest rm`, or add this one on another host"));
         }
-
-        for (host, _, network, _, record) in state.view.members() {
-            let has_name = record.process_type == *name
-                && record.app_name.as_ref().is_some_and(|app| app.as_str() == Guest::APP);
-            let is_leaving =
-                record.state == MemberState::Released || (record.discovery.guest && *host == state.here.host);
-            if has_name
-                && !is_leaving
-                && let Some(written) =
-                    self.networks.iter().find(|written| written.id(&state.here.region) == *network)
-            {
-                return Err(Error::conflict(format!("{written} already has {name}.guest, on {host}"))
-                    .hint("choose another name, or remove that one there"));
-            }
-        }
         Ok(())
     }
 
@@ -187,6 +174,29 @@ impl GuestRequest {
         }
         Ok(())
     }
+}
+
+/// Fails if one of the guest's networks has a member of its name that it does not replace.
+fn check_namesakes(guest: &Guest, state: &AgentState) -> Result<(), Error> {
+    let name = &guest.name;
+    let replaced = moving::replaced_by(guest, state);
+    for GuestNetwork { network, .. } in &guest.networks {
+        for (host, _, record) in state.view.members_in(network.id(&state.here.region)) {
+            let has_name = record.process_type == *name
+                && record.app_name.as_ref().is_some_and(|app| app.as_str() == Guest::APP);
+            let is_replaced = *host == state.here.host || replaced.iter().any(|former| former.host == *host);
+            if !has_name || record.state == MemberState::Released || (record.discovery.guest && is_replaced) {
+                continue;
+            }
+
+            let mut hint = "choose another name, or remove that one there".to_owned();
+            if !state.view.hosts[host].liveness.is_up() {
+                hint += &format!("; if {host} is lost, run `warren region revoke {host}` on an issuer");
+            }
+            return Err(Error::conflict(format!("{network} already has {name}.guest, on {host}")).hint(hint));
+        }
+    }
+    Ok(())
 }
 
 fn check_host(config: &Config, state: &AgentState) -> Result<(), Error> {

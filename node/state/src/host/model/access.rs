@@ -143,7 +143,7 @@ impl AccessList {
         let known = self.get(key).cloned().unwrap_or_default();
         // A token matters until it would have expired.
         let end_s = if key.kind() == Some(AccessKind::Invitation) { known.end_s } else { Some(now_s) };
-        let ended = AccessEntry { incarnation: known.incarnation, end_s, ..AccessEntry::default() };
+        let ended = AccessEntry { uses_left: 0, end_s, what: String::new(), ..known };
         self.merge([(key, &ended)]);
     }
 
