@@ -200,7 +200,7 @@ fn check_renewal(
         return waiting.check(local, identity, &present);
     }
 
-    HostNames { local, identity }.claim_name(present.host, present.key, present.limit)?;
+    HostNames { local, identity }.claim_name(present.clone(), now)?;
     if now < present.validity.from {
         local.journal_mut().host.invitations.note_premature(present.key, present.validity);
     }

@@ -5,6 +5,7 @@ use gossip::Identity;
 use gossip::Limit;
 use gossip::id::HostId;
 use gossip::invitation::JoinRefused;
+use gossip::trust::certificate::HostCertificate;
 use gossip::trust::key::VerifyingKey;
 use gossip::view::HostRecords;
 use node_state::host::HostState;
@@ -19,23 +20,22 @@ impl HostNames<'_> {
     /// Records that a host name belongs to a key, before the host's certificate is renewed. The host must have sealed
     /// its records with that key. Otherwise, an issuer could create certificates for hosts that no operator can see,
     /// and get other issuers to renew them.
-    pub(super) fn claim_name(
-        &mut self,
-        host: HostId,
-        key: VerifyingKey,
-        limit: Limit,
-    ) -> Result<(), JoinRefused> {
+    pub(super) fn claim_name(&mut self, present: HostCertificate, now: i64) -> Result<(), JoinRefused> {
+        let HostCertificate { host, key, limit, validity, .. } = present;
         if self.published_key(&host) != Some(key) {
             return Err(JoinRefused::Altered);
         }
-        if self.owner(&host).is_some_and(|owner| owner != key) {
+
+        // The name may have gone to a new machine while this host was away, or after the time of its restored disk.
+        let is_successor = self.local.journal.host.invitations.is_outdated_by(&host, validity);
+        if !is_successor && self.owner(&host).is_some_and(|owner| owner != key) {
             return Err(JoinRefused::NameTaken { host, issuer: self.local.here.host.clone() });
         }
 
         let is_ephemeral =
             self.local.gossiped.hosts.get(&host).is_some_and(|host| host.records.host.ephemeral);
         let invitations = &mut self.local.journal_mut().host.invitations;
-        invitations.set_owner(host.clone(), key, limit);
+        invitations.set_owner(host.clone(), key, limit, now);
         if is_ephemeral {
             invitations.note_ephemeral(host);
         }

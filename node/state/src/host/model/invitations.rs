@@ -33,6 +33,9 @@ pub struct Invitations {
     withdrawn: BTreeMap<VerifyingKey, OpenInvitation>,
     /// A name belongs to its key however long the host is down.
     names: BTreeMap<HostId, VerifyingKey>,
+    /// When this host last certified those keys, in seconds since 1970. Missing before 0.9.0.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    certified: BTreeMap<HostId, i64>,
     /// The names of removed hosts, which a new key may take. Their old keys stay in `names`, so that they can be revoked.
     #[serde(default)]
     free_names: BTreeSet<HostId>,
@@ -194,8 +197,9 @@ impl Invitations {
     }
 
     /// Records that a name belongs to a key, which has this limit.
-    pub fn set_owner(&mut self, host: HostId, key: VerifyingKey, limit: Limit) {
+    pub fn set_owner(&mut self, host: HostId, key: VerifyingKey, limit: Limit, now: i64) {
         self.remove_owner(&host);
+        self.certified.insert(host.clone(), now);
         self.limits.extend(limit.is_set().then(|| (host.clone(), limit)));
         self.names.insert(host, key);
     }
@@ -203,6 +207,11 @@ impl Invitations {
     /// The key that a name belongs to, if this host has issued its certificate.
     pub fn owner(&self, host: &HostId) -> Option<&VerifyingKey> {
         self.names.get(host).filter(|_| !self.free_names.contains(host))
+    }
+
+    /// Whether a certificate for a name is newer than the last one that this host knows it has issued.
+    pub fn is_outdated_by(&self, host: &HostId, validity: Validity) -> bool {
+        self.certified.get(host).is_some_and(|at| validity.from > Validity::after(*at, 0).from)
     }
 
     /// The hosts that this one has issued certificates to, with their keys.
@@ -220,6 +229,7 @@ impl Invitations {
         self.free_names.remove(host);
         self.ephemeral.retain(|other| other != host);
         self.names.remove(host);
+        self.certified.remove(host);
         self.limits.remove(host);
     }
 
@@ -296,7 +306,7 @@ impl Invitations {
 
         // A host of the region that only repairs its certificate stays what it is.
         let is_ephemeral = invitation.ephemeral && (owner.is_none() || self.ephemeral.contains(host));
-        self.set_owner(host.clone(), request.key, limit.clone());
+        self.set_owner(host.clone(), request.key, limit.clone(), now);
         if is_ephemeral {
             self.note_ephemeral(host.clone());
         }
