@@ -287,7 +287,7 @@ fn the_troubleshooting_page_lists_the_code_of_each_finding() {
             reported.extend(codes.map(|code| format!("`{code}` | {severity}")));
         }
     }
-    let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/findings.md")).unwrap();
     let rows = page.lines().filter(|line| line.contains("| problem |") || line.contains("| warning |"));
     let listed: BTreeSet<_> = rows.map(|row| row[2..].rsplit_once(" | ").unwrap().0.to_owned()).collect();
     let different: Vec<_> = reported.symmetric_difference(&listed).collect();
@@ -326,7 +326,7 @@ fn a_finding_that_must_be_absent_does_not_count_as_tested() {
 
 #[test]
 fn the_code_of_each_finding_occurs_in_a_test() {
-    let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/findings.md")).unwrap();
     let rows = page.lines().filter(|line| line.contains("| problem |") || line.contains("| warning |"));
     let mut codes = Vec::from_iter(rows.filter_map(|row| row.split('`').nth(1)));
     assert!(codes.len() > 50, "{codes:?}");
