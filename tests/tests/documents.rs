@@ -7,6 +7,10 @@ use std::path::{Component, Path, PathBuf};
 /// Pages outside `docs/` that the site also includes; see `.ci/site`.
 const ROOT_PAGES: [&str; 3] = ["ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"];
 
+/// Pages that describe the tests beside them, and are not on the site.
+const TEST_PAGES: [&str; 4] =
+    ["simulation/README.md", "tests/README.md", "tests/bench/README.md", "tests/releases/README.md"];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
@@ -16,6 +20,7 @@ fn documents() -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut left: Vec<PathBuf> =
         ROOT_PAGES.iter().chain(&["README.md", "SECURITY.md", "docs"]).map(PathBuf::from).collect();
+    left.extend(TEST_PAGES.map(PathBuf::from));
     while let Some(path) = left.pop() {
         let full = root().join(&path);
         if full.is_dir() {

@@ -58,7 +58,7 @@ impl Script {
         };
         let hint = match hosts {
             Some(hosts) if hosts < own_hosts => format!("this scenario is written for --hosts {own_hosts}"),
-            _ => "docs/design/simulation.md describes the steps".to_owned(),
+            _ => "simulation/README.md describes the steps".to_owned(),
         };
 
         let hosts = hosts.unwrap_or(own_hosts);
