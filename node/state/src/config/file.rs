@@ -127,8 +127,8 @@ struct TlsSection {
     /// Private key of this host. Default: `host.key` in `state_dir`.
     key: Option<PathBuf>,
     /// Lifetime of the certificates that this host issues, in seconds, 10 to 315360000. Default: 90 days. Hosts
-    /// renew theirs when 85 days are left, but after an eighteenth of that time at the earliest, and after two thirds at
-    /// the latest.
+    /// renew theirs when 85 days are left. A lifetime below 90 days shortens that schedule in proportion, so a certificate
+    /// of 18 days is renewed daily. One of more than 255 days is renewed when a third of it is left.
     lifetime_s: Option<u64>,
 }
 
