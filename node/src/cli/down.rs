@@ -20,7 +20,7 @@ use super::output::{self, Output};
 use super::up::require_root;
 use crate::setup::config_document::{ConfigDocument, config_or_defaults};
 use crate::setup::files::InstalledFiles;
-use crate::setup::init::{self, image, openrc, systemd};
+use crate::setup::init::{InitSystem, image, systemd};
 use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::progress::Progress;
 use crate::setup::reset::{self, ResetScope, remove_state};
@@ -227,13 +227,8 @@ fn clear_host(
 
 /// Returns what is left, each with its repair.
 fn remove_services_and_plugins(config: &Config, progress: &mut Progress) -> Result<Vec<String>, Error> {
-    let mut leftovers = Vec::new();
-    let has_units = systemd::is_running() && systemd::is_installed();
-    if has_units {
-        leftovers.extend(systemd::disable(progress)?);
-    } else if openrc::is_installed() {
-        openrc::disable()?;
-    }
+    let init = InitSystem::of_service();
+    let mut leftovers = Vec::from_iter(init.disable(progress)?);
 
     let files = InstalledFiles::new(&config.state_dir);
     for file in files.remove_all().map_err(|error| Error::failed(format!("cannot remove {error}")))? {
@@ -241,7 +236,7 @@ fn remove_services_and_plugins(config: &Config, progress: &mut Progress) -> Resu
             .push(format!("{} is read-only: remove it when you next change this system", file.display()));
     }
 
-    if has_units {
+    if init == InitSystem::Systemd {
         systemd::reload(progress)?;
     }
     Ok(leftovers)
@@ -264,7 +259,7 @@ fn disconnect_and_stop(
         block_on(networks.disconnect(config))?;
         Membership::read(config)?.stop(config, progress)?;
     } else {
-        init::stop(progress)?;
+        InitSystem::of_service().stop(progress)?;
     }
     Ok(networks)
 }

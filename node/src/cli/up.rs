@@ -2,32 +2,27 @@
 
 mod reconnect;
 mod report;
+mod steps;
 
-use std::path::Path;
 use std::process::ExitCode;
 
-use gossip::invitation::Token;
 use node_daemon::log::LogArgs;
-use node_daemon::ports::shared_vxlan_port;
 use node_daemon::{process, service};
-use node_features::region::{address, displacement};
-use node_state::config::{Config, DEFAULT_PATH};
+use node_features::region::displacement;
+use node_state::config::Config;
 use node_state::error::Error;
 
-use super::output::{self, Output};
-use crate::setup::choices::{Choices, check_gossip_port, check_vxlan_port, choose, ensure_certificate};
-use crate::setup::init::{image, openrc, systemd};
-use crate::setup::{host_key, join, orchestrators, program, runtimes, turn, via};
-
 use self::report::Report;
-use crate::setup::membership::is_agent_running;
-
-use crate::setup::config_document::{ConfigDocument, config_or_defaults};
+use self::steps::HostSetup;
+use super::output::{self, Output};
+use crate::setup::choices::Choices;
+use crate::setup::config_document::config_or_defaults;
 use crate::setup::files::InstalledFiles;
-use crate::setup::firewall::{self, Blockage, HostPort};
-use crate::setup::membership::Membership;
+use crate::setup::init::{InitSystem, image, openrc, systemd};
+use crate::setup::membership::{Membership, is_agent_running};
 use crate::setup::pending::PendingStep;
 use crate::setup::progress::Progress;
+use crate::setup::{join, orchestrators, program, runtimes, turn};
 
 /// The last note of a `warren up` that goes on as the agent.
 pub(super) const IN_FOREGROUND: &str =
@@ -58,12 +53,6 @@ pub struct UpArgs {
     /// Set by `warren up` when it starts over after the host has joined
     #[arg(long, hide = true, overrides_with = "joined")]
     joined: bool,
-}
-
-impl UpArgs {
-    fn uses_openrc(&self) -> bool {
-        self.openrc || openrc::is_installed()
-    }
 }
 
 pub fn run(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
@@ -106,67 +95,20 @@ fn start_container(mut args: UpArgs, out: Output) -> Result<ExitCode, Error> {
 fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let token = args.choices.token.as_deref().map(join::read_token).transpose()?;
     let turn = turn::wait(&mut Progress::new(output::note));
-    let mut progress = Progress::new(output::note);
-    let mut settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;
-    if image::is_inside() {
-        image::configure(&mut settings)?;
-    }
-    let mut config = choose(&args.choices, token.as_ref(), &mut settings)?;
-    if !config.ephemeral && token.as_ref().is_some_and(Token::is_ephemeral) {
-        output::note(
-            "this machine is a host already, so it does not become ephemeral; for that, run `warren down` first",
-        );
-    }
-    args.choices.check_limit(token.as_ref(), &config)?;
-    orchestrators::choose(&args.kubernetes, &mut settings)?;
-    let files = InstalledFiles::new(&config.state_dir);
-    if args.uses_openrc() {
-        openrc::check(&files)?;
-    } else if systemd::is_running() {
-        systemd::check(&files)?;
-    }
-    settings.check_writable()?;
-    systemd::stop_failing(&mut progress)?;
-    if !is_agent_running(&config) {
-        check_gossip_port(&config, None)?;
-    } else if args.choices.port.is_some() {
-        check_gossip_port(&config, Membership::read(&config)?.agent_pid())?;
-    }
-    let mut has_joined = host_key::complete(&config.tls)?;
-    if args.open_firewall && args.choices.wait {
-        // The inviting host's call has to get in. The region's VXLAN port is not known yet.
-        firewall::open(&config, &[HostPort::Udp(config.gossip.listen.port())], None, output::note)?;
-    }
-    if let Some(token) = &token {
-        has_joined |= join::join(token, &args.choices, &config, &mut settings, &mut progress)?;
-    }
-    let has_moved = !has_joined && !args.joined && via::relocate(&args.choices, &config, &mut settings)?;
-    config = settings.check(&address::find)?;
-    process::check_underlay(&config)?;
-    check_vxlan_port(&config)?;
-    let has_opened_ports = args.open_firewall
-        && firewall::open(&config, &firewall::ports_with_guests(&config), None, output::note)?;
-    if !args.open_firewall
-        && let Some(Blockage { what, command }) = firewall::blockage(&config)
-    {
-        output::note(&format!(
-            "{what}, which other hosts need: run `{command}` in a root shell, or add --open-firewall"
-        ));
-    }
-    let is_certified = has_joined || (token.is_none() && ensure_certificate(&config, &settings)?);
-    let running = Membership::read(&config)?;
-    if let Some(shared) = shared_vxlan_port(config.underlay.vxlan_port, running.members > 0) {
-        output::note(&shared);
-    }
-    let is_replaced = match orchestrators::install(&config, &files) {
-        // Nobody has asked for Nomad.
-        Err(error) if config.kubernetes.networks.is_empty() => {
-            output::note(&format!("Nomad cannot use this warren yet: {}", error.one_line()));
-            false
-        }
-        installed => installed?,
-    };
-    let has_changed = settings.save()? || is_replaced || is_certified || has_moved || running.is_outdated();
+
+    let mut setup = HostSetup::choose(&args, token)?;
+    setup.check_gossip_port()?;
+    let has_joined = setup.join()?;
+    let has_moved = !has_joined && !args.joined && setup.relocate()?;
+    setup.check_underlay()?;
+    let has_opened_ports = setup.open_firewall()?;
+    let is_certified = has_joined || setup.certify()?;
+    let running = setup.read_membership()?;
+    let has_new_plugin = setup.install_orchestrators()?;
+
+    let HostSetup { mut settings, config, files, init, mut progress, .. } = setup;
+    let has_changed =
+        settings.save()? || has_new_plugin || is_certified || has_moved || running.is_outdated();
     let is_new_region = PendingStep::first_network(&config.state_dir).is_due();
     let mut report = Report {
         config: displacement::applied(config.clone()),
@@ -177,22 +119,28 @@ fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         has_via: args.choices.via.is_some(),
         out,
     };
-    if systemd::is_running() {
-        let is_installed = systemd::install(&files, &mut progress)?;
-        report.has_changed |= systemd::start(has_changed || is_installed, &mut progress)?;
-    } else if args.uses_openrc() {
-        // An operator's service may run `warren up` itself.
-        drop(turn);
-        report.has_changed |= start_with_openrc(&config, &files, has_changed, &mut progress)?;
-    } else {
-        install_plugins(&files, &progress);
-        if has_changed || !is_agent_running(&config) {
-            running.stop(&config, &mut progress)?;
-            report.has_changed = true;
+
+    match init {
+        InitSystem::Systemd => {
+            let is_installed = systemd::install(&files, &mut progress)?;
+            report.has_changed |= systemd::start(has_changed || is_installed, &mut progress)?;
+        }
+        InitSystem::OpenRc => {
+            // An operator's service may run `warren up` itself.
             drop(turn);
-            return run_in_foreground(config, report, progress);
+            report.has_changed |= start_with_openrc(&config, &files, has_changed, &mut progress)?;
+        }
+        InitSystem::Other => {
+            install_plugins(&files, &progress);
+            if has_changed || !is_agent_running(&config) {
+                running.stop(&config, &mut progress)?;
+                report.has_changed = true;
+                drop(turn);
+                return run_in_foreground(config, report, progress);
+            }
         }
     }
+
     report.has_changed |= files.has_written();
     report.print(&mut progress)?;
     Ok(ExitCode::SUCCESS)
@@ -240,7 +188,7 @@ fn run_in_foreground(config: Config, report: Report, mut progress: Progress) -> 
         again,
         Box::new(move || {
             report.print(&mut progress).unwrap_or_else(|error| output::error(&error));
-            if openrc::is_running() {
+            if InitSystem::detect() == InitSystem::OpenRc {
                 output::note("`warren up --openrc` makes the agent a service, which also starts at boot");
             }
             if !image::is_inside() {

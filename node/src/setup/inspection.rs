@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::config_document::ConfigDocument;
 use super::firewall::Firewall;
 use super::host_key;
-use super::init::{openrc, systemd};
+use super::init::InitSystem;
 use super::membership::{Membership, is_agent_running};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -53,10 +53,11 @@ impl Inspection {
     /// Inspects this machine.
     pub fn here() -> Result<Inspection, Error> {
         let committed = env!("WARREN_COMMITTED").parse().unwrap_or(0);
+        let init = InitSystem::detect();
         let bare = Inspection {
             committed,
-            has_systemd: systemd::is_running(),
-            has_openrc: openrc::is_running(),
+            has_systemd: init == InitSystem::Systemd,
+            has_openrc: init == InitSystem::OpenRc,
             ..Inspection::default()
         };
         let settings = ConfigDocument::read(Path::new(DEFAULT_PATH))?;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::choices::{Choices, check_vxlan_port, has_operators_certificate};
 use super::config_document::ConfigDocument;
 use super::host_key;
-use super::init;
+use super::init::InitSystem;
 use super::membership::Membership;
 use super::pending::PendingStep;
 use super::progress::Progress;
@@ -171,11 +171,12 @@ fn without_agent(
     progress: &mut Progress,
     join: impl FnOnce(&mut Progress) -> Result<Admission, Error>,
 ) -> Result<Admission, Error> {
-    if old.agent_pid().is_none() || !init::has_service() {
+    let init = InitSystem::of_service();
+    if old.agent_pid().is_none() || init == InitSystem::Other {
         return join(progress);
     }
     old.stop(config, progress)?;
-    join(progress).or_else(|error| init::start(config, progress).and(Err(error)))
+    join(progress).or_else(|error| init.start(config, progress).and(Err(error)))
 }
 
 /// Waits for the inviting host's packets, and answers through the NAT that they have opened.

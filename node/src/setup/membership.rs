@@ -16,7 +16,7 @@ use node_state::error::Error;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::guests;
-use super::init;
+use super::init::InitSystem;
 use super::pause;
 use super::progress::Progress;
 
@@ -112,7 +112,7 @@ impl Membership {
 
     /// Stops the agent.
     pub fn stop(&self, config: &Config, progress: &mut Progress) -> Result<(), Error> {
-        init::stop(progress)?;
+        InitSystem::of_service().stop(progress)?;
         // The agent may have been started by hand.
         let pid = self.agent.as_ref().and_then(|agent| Pid::from_raw(agent.pid.try_into().ok()?));
         if let Some(pid) = pid.filter(|_| is_agent_running(config)) {

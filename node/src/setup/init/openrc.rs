@@ -9,7 +9,7 @@ use node_api::client::Client;
 use node_state::config::Config;
 use node_state::error::Error;
 
-use super::systemd::{self, parse_error};
+use super::systemd::parse_error;
 use crate::setup::files::{InstalledFiles, is_read_only};
 use crate::setup::program::{self, LOG};
 
@@ -18,22 +18,14 @@ const SCRIPT: &str = include_str!("../../../dist/warren.openrc");
 /// An operator's script may return before the agent listens.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whether this machine was booted with OpenRC.
-pub fn is_running() -> bool {
-    !systemd::is_running() && Path::new("/run/openrc/softlevel").exists()
-}
-
 /// Whether there is a service for this command to manage. A service that runs `warren up` expects it to become the agent.
 pub fn is_installed() -> bool {
     let is_the_service = std::env::var_os("RC_SVCNAME").is_some_and(|name| name == "warren");
-    is_running() && Path::new(SCRIPT_PATH).exists() && !is_the_service
+    Path::new(SCRIPT_PATH).exists() && !is_the_service
 }
 
 /// Fails if [`install`] would, for a reason that is known before the host spends its token.
 pub fn check(files: &InstalledFiles) -> Result<(), Error> {
-    if !is_running() {
-        return Err(Error::invalid("this machine was not booted with OpenRC").hint("leave out --openrc"));
-    }
     if files.is_foreign(Path::new(SCRIPT_PATH)) {
         return Ok(());
     }

@@ -11,6 +11,7 @@ use node_state::config::DEFAULT_ENGINE_SOCKET;
 use node_state::error::Error;
 use node_state::text::one_line;
 
+use super::InitSystem;
 use super::units::{self, UNITS};
 use crate::setup::files::{InstalledFiles, is_read_only};
 use crate::setup::pause;
@@ -24,11 +25,6 @@ const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
 
 const STARTING: &str = "starting the agent";
 const STOPPING: &str = "stopping the agent";
-
-/// Whether this machine was booted with systemd (sd_booted(3)).
-pub fn is_running() -> bool {
-    Path::new("/run/systemd/system").exists()
-}
 
 fn services() -> [PathBuf; 2] {
     [OWN_UNITS, PACKAGED_UNITS].map(|dir| Path::new(dir).join("warren.service"))
@@ -158,7 +154,7 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<bool, Error> {
 /// Stops the agent's service unless it is active. This ends a restart loop, in which the agent cannot answer requests.
 /// The sockets stay, so that Docker still gets answers if the command fails.
 pub fn stop_failing(progress: &mut Progress) -> Result<(), Error> {
-    if !is_running() || !is_installed() || is_agent("is-active") {
+    if !is_installed() || is_agent("is-active") {
         return Ok(());
     }
     systemctl(&["stop", "warren.service"], progress, STOPPING)
@@ -264,7 +260,7 @@ pub(super) fn parse_error(log: &str, log_command: &str) -> Option<Error> {
 
 /// The last lines that warren's services have logged, or why they are unknown.
 pub fn recent_log() -> String {
-    if !is_running() {
+    if InitSystem::detect() != InitSystem::Systemd {
         return "this machine has no systemd: add the agent's output yourself".to_owned();
     }
 
