@@ -56,6 +56,7 @@ pub fn join(
         let message = "/etc/warren/agent.toml names this host's certificate in the section [tls]";
         return Err(Error::conflict(message).hint("remove that section to join with a token"));
     }
+
     let cas = all_from_pem_file(&config.tls.ca).unwrap_or_default();
     let is_moving = !cas.is_empty() && !cas.iter().any(|ca| token.names(ca));
     let present = certificates::load(config).ok().filter(|_| !is_moving);
@@ -64,67 +65,118 @@ pub fn join(
     {
         return Ok(false);
     }
+
     let old = Membership::read(config)?;
-    if is_moving && (old.members > 0 || old.other_hosts > 0 || !super::guests::names(config).is_empty()) {
-        let message = format!("this host belongs to another region, {}", config.region);
-        return Err(Error::conflict(message).hint("leave it with `warren down`, and run this again"));
+    if is_moving {
+        check_unused(&old, config)?;
     }
     if config.underlay.address_key.is_some() {
         config.underlay.mtu_at(config.underlay.address)?;
     }
-    let via = args
-        .via
-        .as_deref()
-        .map(|via| Via::read(via, token.addresses().first().map(SocketAddr::port)))
-        .transpose()?;
-    let route = |to| {
-        let route = routes::route(to, config, settings.has("gossip.advertise"))?;
-        // A limited host is always remote.
-        Ok(if args.remote || token.changes(&Limit::default()) {
-            JoinRoute { remoteness: Remoteness::Always, ..route }
-        } else {
-            route
-        })
-    };
-    let mut addresses = via.as_ref().map_or(token.addresses(), |via| &via.addresses).to_vec();
-    let named = (via.is_none() && !args.wait).then(|| Via::in_token(token)).flatten();
-    addresses
-        .extend(named.iter().flat_map(|named| &named.addresses).filter(|at| !token.addresses().contains(at)));
-    let admission = match args.wait {
-        true => without_agent(&old, config, progress, |progress| {
+
+    let via = read_via(token, args)?;
+    let admission = if args.wait {
+        without_agent(&old, config, progress, |progress| {
             wait_for_call((token, present.as_ref()), config, Duration::from_secs(args.wait_s), progress)
-        })?,
-        false => ask(
-            (token, present.as_ref()),
-            config,
-            addresses.iter().map(|to| (*to, route(*to))).collect(),
-            progress,
-        )?,
+        })?
+    } else {
+        let addresses = addresses_to_try(token, args, via.as_ref());
+        let routes = addresses.into_iter().map(|to| (to, route_to(to, token, args, config, settings)));
+        ask((token, present.as_ref()), config, routes.collect(), progress)?
     };
-    let via = via.or(named.filter(|_| admission.remote.is_some()));
+
+    // Only a remote host needs the name in the token again.
+    let via = via.filter(|_| args.via.is_some() || admission.remote.is_some());
     adopt(&admission, via.as_ref(), args, config, settings)?;
+    adopt_tcp_port(&admission, token, settings)?;
+    // Only now is the region's port known. The host has not joined yet, and can repeat its request with the same token.
+    check_vxlan_port(&settings.check(&address::find)?)?;
+
+    if is_moving {
+        leave_own_region(config, progress)?;
+    }
+    store_admission(&admission, config, settings)?;
+    Ok(true)
+}
+
+/// Fails if this host's present region has other hosts, containers or guests.
+fn check_unused(old: &Membership, config: &Config) -> Result<(), Error> {
+    if old.members > 0 || old.other_hosts > 0 || !super::guests::names(config).is_empty() {
+        let message = format!("this host belongs to another region, {}", config.region);
+        return Err(Error::conflict(message).hint("leave it with `warren down`, and run this again"));
+    }
+    Ok(())
+}
+
+/// The value of `--via`, or else the relay's name in the token.
+fn read_via(token: &Token, args: &Choices) -> Result<Option<Via>, Error> {
+    match &args.via {
+        Some(via) => Via::read(via, token.addresses().first().map(SocketAddr::port)).map(Some),
+        None if args.wait => Ok(None),
+        None => Ok(Via::in_token(token)),
+    }
+}
+
+/// `--via` replaces the token's addresses, and the name in the token adds to them.
+fn addresses_to_try(token: &Token, args: &Choices, via: Option<&Via>) -> Vec<SocketAddr> {
+    let mut addresses = if args.via.is_some() { Vec::new() } else { token.addresses().to_vec() };
+    for address in via.iter().flat_map(|via| &via.addresses) {
+        if !addresses.contains(address) {
+            addresses.push(*address);
+        }
+    }
+    addresses
+}
+
+fn route_to(
+    address: SocketAddr,
+    token: &Token,
+    args: &Choices,
+    config: &Config,
+    settings: &ConfigDocument,
+) -> Result<JoinRoute, Obstacle> {
+    let mut route = routes::route(address, config, settings.has("gossip.advertise"))?;
+    // A limited host is always remote.
+    if args.remote || token.changes(&Limit::default()) {
+        route.remoteness = Remoteness::Always;
+    }
+    Ok(route)
+}
+
+fn adopt_tcp_port(admission: &Admission, token: &Token, settings: &mut ConfigDocument) -> Result<(), Error> {
     if let Some(port) = admission.remote.and(token.relay().tcp_port)
         && !settings.is_operators("gossip.seed_tcp_port")
     {
         settings.set("gossip.seed_tcp_port", i64::from(port))?;
     }
-    // Only now is the region's port known. The host has not joined yet, and can repeat its request with the same token.
-    check_vxlan_port(&settings.check(&address::find)?)?;
-    if is_moving {
-        Membership::read(config)?.end(config, progress)?;
-        let failed = |error| Error::failed(format!("{}: {error}", config.state_dir.display()));
-        for key in [certificates::CA_KEY, certificates::NEXT_CA_KEY] {
-            gone(fs::remove_file(config.state_dir.join(key))).map_err(failed)?;
-        }
-        forget_region(&config.state_dir).map_err(failed)?;
+    Ok(())
+}
+
+/// Ends the region of which this is the only host, and deletes the key of its CA.
+fn leave_own_region(config: &Config, progress: &mut Progress) -> Result<(), Error> {
+    Membership::read(config)?.end(config, progress)?;
+
+    let dir = &config.state_dir;
+    for name in [certificates::CA_KEY, certificates::NEXT_CA_KEY] {
+        let path = dir.join(name);
+        gone(fs::remove_file(&path))
+            .map_err(|error| Error::failed(format!("cannot remove {}: {error}", path.display())))?;
     }
+    forget_region(dir).map_err(|error| Error::failed(format!("{}: {error}", dir.display())))
+}
+
+fn store_admission(
+    admission: &Admission,
+    config: &Config,
+    settings: &mut ConfigDocument,
+) -> Result<(), Error> {
     PendingStep::first_network(&config.state_dir).end()?;
     // A later run takes a certificate as a sign that the settings are complete.
     settings.save()?;
+
     certificates::save(&config.tls.ca, &admission.cas)?;
     certificates::save(&config.tls.cert, &admission.chain)?;
-    host_key::complete(&config.tls)?;
-    Ok(true)
+    host_key::complete(&config.tls).map(drop)
 }
 
 /// Takes over the region's settings, except those that the operator has chosen.
