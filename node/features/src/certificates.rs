@@ -43,6 +43,8 @@ pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};
 pub const CA_KEY: &str = "ca.key";
 /// The name of the new CA's key file during a rotation.
 pub const NEXT_CA_KEY: &str = "ca-next.key";
+/// A file that exists if `warren up` has started this region with a key that it found.
+pub const REUSED_CA_KEY: &str = "reused-ca-key";
 
 /// The authority that issues certificates here: the newest CA if its key is in `dir`, or else the issuer with
 /// `host_key`. None if neither key belongs to a listed authority. Retiring and revoked authorities do not count.

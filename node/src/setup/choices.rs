@@ -268,6 +268,9 @@ pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<
         return Err(Error { hint: Some(hint.to_owned()), ..error });
     }
     if !ca.exists() {
+        if is_issuer && !PendingStep::first_network(dir).is_due() {
+            PendingStep::way_back(dir).begin()?;
+        }
         PendingStep::first_network(dir).begin()?;
         ca_files::create_ca(dir, &config.region)?;
     }

@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use gossip::invitation::{Admission, JoinRefused, JoinRoute, Remoteness, Token, request_certificate};
 use gossip::quic::join::wait_for_caller;
+use gossip::trust::authority::Authority;
 use gossip::trust::certificate::all_from_pem_file;
+use gossip::trust::key::SigningKey;
 use gossip::{Identity, Limit};
 use node_agent::store::{forget_region, gone};
 use node_api::client::block_on;
@@ -93,7 +96,7 @@ pub fn join(
     check_vxlan_port(&settings.check(&address::find)?)?;
 
     if is_moving {
-        leave_own_region(config, progress)?;
+        leave_own_region(&admission, config, progress)?;
     }
     store_admission(&admission, config, settings)?;
     Ok(true)
@@ -153,16 +156,25 @@ fn adopt_tcp_port(admission: &Admission, token: &Token, settings: &mut ConfigDoc
 }
 
 /// Ends the region of which this is the only host, and deletes the key of its CA.
-fn leave_own_region(config: &Config, progress: &mut Progress) -> Result<(), Error> {
+fn leave_own_region(admission: &Admission, config: &Config, progress: &mut Progress) -> Result<(), Error> {
     Membership::read(config)?.end(config, progress)?;
 
     let dir = &config.state_dir;
-    for name in [certificates::CA_KEY, certificates::NEXT_CA_KEY] {
+    for name in [certificates::CA_KEY, certificates::NEXT_CA_KEY, certificates::REUSED_CA_KEY] {
         let path = dir.join(name);
+        if is_key_of_region(&path, admission) {
+            continue;
+        }
         gone(fs::remove_file(&path))
             .map_err(|error| Error::failed(format!("cannot remove {}: {error}", path.display())))?;
     }
     forget_region(dir).map_err(|error| Error::failed(format!("{}: {error}", dir.display())))
+}
+
+/// Such a key comes from a backup, and may be the last copy.
+fn is_key_of_region(path: &Path, admission: &Admission) -> bool {
+    let Ok(key) = SigningKey::from_pem_file(path) else { return false };
+    admission.cas.iter().any(|ca| Authority::open(ca.clone(), key.clone()).is_ok())
 }
 
 fn store_admission(

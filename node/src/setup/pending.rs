@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use gossip::id::HostId;
 use node_agent::store::{create_directory, gone, sync_name, write_whole};
+use node_features::certificates::REUSED_CA_KEY;
 use node_state::error::Error;
 
 /// A step that stays due if its command fails or is interrupted.
@@ -19,6 +20,11 @@ impl PendingStep {
     /// `warren hosts add --replace` has to make the successor of this host an issuer.
     pub fn new_issuer(state_dir: &Path, host: &HostId) -> PendingStep {
         PendingStep(state_dir.join(format!("pending-issuer-{host}")))
+    }
+
+    /// The operator has to decide whether this host belongs to the earlier region of its CA's key.
+    pub fn way_back(state_dir: &Path) -> PendingStep {
+        PendingStep(state_dir.join(REUSED_CA_KEY))
     }
 
     pub fn is_due(&self) -> bool {

@@ -11,10 +11,10 @@ use netplumb::netlink::has_carrier;
 use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
-use node_state::text::{count, duration};
+use node_state::text::{count, duration, shell_word};
 
 use super::holders::{awaiting_renewal, host_certificates};
-use super::{Certificates, expiry};
+use super::{Certificates, REUSED_CA_KEY, expiry};
 
 /// `name_refused` is the reason for which another host has just refused this host's name.
 pub(super) fn all(
@@ -28,6 +28,7 @@ pub(super) fn all(
     // The finding about the clock is the cause of whatever the dates would show.
     let trusts_clock = !state.clock.is_doubted();
     let mut findings = Vec::from_iter(no_issuer(certificates, state, now));
+    findings.extend(second_region(&certificates.config, view));
 
     let expired =
         if trusts_clock { expiry::expired_hosts(certificates, state, now) } else { BTreeSet::new() };
@@ -194,4 +195,29 @@ fn few_issuers(view: &View, config: &Config, ca_host: Option<&HostId>) -> Option
     let finding =
         Finding::warning("issuer-single", only, what, format!("add a second issuer by running `{command}`"));
     Some(on_ca_host(finding, ca_host, &command).only_if(format!("you trust {second} to admit other hosts")))
+}
+
+/// A CA's key says neither what its region is called nor where its hosts are.
+fn second_region(config: &Config, view: &View) -> Option<Finding> {
+    let marker = config.state_dir.join(REUSED_CA_KEY);
+    if view.hosts.len() > 1 || !marker.exists() {
+        return None;
+    }
+
+    let Config { host, region, .. } = config;
+    let command = format!("rm {}", shell_word(&marker.to_string_lossy()));
+    let what = format!(
+        "{region} is a new, empty region, although ca.key comes from an earlier one: that key alone restores nothing"
+    );
+    let fix = format!(
+        "To return, copy ca.key to /var/lib/warren on a host of that region, and run `warren hosts add --replace {host} root@{}` \
+         there. With a file from `warren backup`, run `warren down` and `warren up --restore FILE` here instead. If you want \
+         the new region, run `{command}`",
+        config.underlay.address
+    );
+    Some(
+        Finding::warning("region-new", region, what, fix)
+            .repaired_by(host, command)
+            .only_if("you want the new region"),
+    )
 }
