@@ -1,6 +1,7 @@
 //! The command line.
 
 mod agent;
+mod backup;
 mod catalog;
 mod choices;
 mod config;
@@ -72,6 +73,8 @@ enum RootCommand {
     Up(up::UpArgs),
     /// Leave the region and remove what `warren up` created
     Down(down::DownArgs),
+    /// Write this host's keys and state to a file, for `warren up --restore`
+    Backup(backup::BackupArgs),
     /// Run this host's agent
     Agent(agent::AgentArgs),
     /// Run the engine: it holds the sockets of this host's containers. The agent starts it
@@ -224,6 +227,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
     match cli.command {
         RootCommand::Up(args) => up::run(args, out),
         RootCommand::Down(args) => down::run(&args, &out),
+        RootCommand::Backup(args) => backup::run(&args, &out),
         RootCommand::Agent(args) => agent::run(args),
         RootCommand::Engine(args) => engine::run(args),
         RootCommand::Reset(args) => reset::run(args),

@@ -1,5 +1,6 @@
 //! What `warren up`, `down`, `reset` and `hosts add` do to a host.
 
+pub(crate) mod backup;
 pub(crate) mod choices;
 pub(crate) mod config_document;
 pub(crate) mod delivery;

@@ -4,6 +4,7 @@ mod budget;
 mod directory;
 mod file;
 mod format;
+mod lasting;
 #[cfg(any(test, feature = "testing"))]
 mod memory;
 #[cfg(test)]
@@ -29,6 +30,8 @@ pub use directory::{
 };
 pub use file::{create_directories, create_directory, gone, if_found, sync_name, write_shared};
 pub use file::{is_disk_full, stream_public, write_public, write_whole};
+pub use format::FORMAT;
+pub use lasting::{is_busy_file, read_lasting_files};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryStore;
 

@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Find problems", &["doctor", "explain", "catalog", "ping", "dns", "events"]),
     ("Watch traffic", &["map", "top", "requests", "metrics"]),
     ("Attach containers by hand", &["attach", "detach", "run", "env"]),
-    ("Maintain a region", &["drain", "region", "rotate-keys", "reset"]),
+    ("Maintain a region", &["backup", "drain", "region", "rotate-keys", "reset"]),
     ("For other programs", &["agent", "engine", "hook", "cni", "completions", "man", "openapi", "version"]),
 ];
 

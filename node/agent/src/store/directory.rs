@@ -22,23 +22,23 @@ use super::file::{Durability, create_directory, if_found, remove, replace};
 use super::{DockerNetwork, Store, StoredState};
 
 /// The file that stores the other hosts of the region.
-const VIEW: &str = "view.json";
+pub(super) const VIEW: &str = "view.json";
 /// The file that stores this host's own records. It backs up the journal.
-const PUBLISHED: &str = "published.json";
+pub(super) const PUBLISHED: &str = "published.json";
 /// The file that stores the region's statements.
-const STATEMENTS: &str = "statements.json";
+pub(super) const STATEMENTS: &str = "statements.json";
 /// Its copy: without the statements, this host would trust revoked hosts again.
-const STATEMENTS_COPY: &str = "statements-copy.json";
+pub(super) const STATEMENTS_COPY: &str = "statements-copy.json";
 /// A marker file that exists while this host is draining.
-const DRAINING: &str = "draining";
+pub(super) const DRAINING: &str = "draining";
 /// The file that stores the address at which the region's second host reached this one.
-const REACHED_ADDRESS: &str = "reached-address";
+pub(super) const REACHED_ADDRESS: &str = "reached-address";
 /// The file that exists while this host is displaced. It has a seed on each line.
-const DISPLACED: &str = "displaced";
+pub(super) const DISPLACED: &str = "displaced";
 /// The file that lists the machines on which `warren hosts add` has seen a limit, by the name that SSH dials.
-const LIMITED_MACHINES: &str = "limited-machines";
+pub(super) const LIMITED_MACHINES: &str = "limited-machines";
 /// The file that stores the most recent events on this host.
-const EVENTS: &str = "events.json";
+pub(super) const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
 /// `starts`, the files above, and those of [`HostItems::fields`].
@@ -267,7 +267,7 @@ fn set_aside(path: &Path, damaged: &mut Vec<PathBuf>) -> io::Result<()> {
 }
 
 /// The files in a directory, sorted. Empty if it is missing.
-fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let Some(entries) = if_found(fs::read_dir(directory))? else { return Ok(Vec::new()) };
     let mut files: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
     files.sort();

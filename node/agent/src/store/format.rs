@@ -8,7 +8,8 @@ use std::path::Path;
 use super::file::write_whole;
 
 const FILE: &str = "format";
-const FORMAT: u32 = 2;
+/// The newest format that this release reads.
+pub const FORMAT: u32 = 2;
 
 /// Refuses a directory of a newer version before anything in it changes, and marks any other with this format.
 pub(super) fn check(dir: &Path) -> io::Result<()> {
