@@ -4,6 +4,7 @@ mod reconnect;
 mod report;
 mod steps;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use node_daemon::log::LogArgs;
@@ -15,6 +16,7 @@ use node_state::error::Error;
 use self::report::Report;
 use self::steps::HostSetup;
 use super::output::{self, Output};
+use crate::setup::backup::restore;
 use crate::setup::choices::Choices;
 use crate::setup::config_document::config_or_defaults;
 use crate::setup::files::InstalledFiles;
@@ -41,6 +43,9 @@ pub struct UpArgs {
     choices: Choices,
     #[command(flatten)]
     kubernetes: orchestrators::KubernetesChoices,
+    /// Become the host of this file from `warren backup`; `-` reads it from standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["token", "region", "host"])]
+    restore: Option<PathBuf>,
     /// Open warren's ports to everybody in ufw or firewalld, until `warren down`
     #[arg(long)]
     open_firewall: bool,
@@ -73,7 +78,8 @@ fn start_container(mut args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let is_host = config.tls.cert.exists();
     args.no_token = true;
     args.choices.token = args.choices.token.or_else(image::token);
-    if !is_host && args.choices.token.is_none() && args.choices.region.is_none() {
+    args.restore.take_if(|_| is_host);
+    if !is_host && args.choices.token.is_none() && args.choices.region.is_none() && args.restore.is_none() {
         return Err(Error::invalid("TOKEN is empty, and this host is in no region yet").hint(
             "run `TOKEN=… docker compose up -d` with a token from `warren invite`; to start a new region instead, set \
              `command: up --region NAME` in compose.yaml",
@@ -95,6 +101,12 @@ fn start_container(mut args: UpArgs, out: Output) -> Result<ExitCode, Error> {
 fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let token = args.choices.token.as_deref().map(join::read_token).transpose()?;
     let turn = turn::wait(&mut Progress::new(output::note));
+    if let Some(file) = &args.restore {
+        for note in restore::restore(file, &args.choices)? {
+            output::note(&note);
+        }
+    }
+    restore::check_complete()?;
 
     let mut setup = HostSetup::choose(&args, token)?;
     setup.check_gossip_port()?;
@@ -115,7 +127,8 @@ fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         has_joined: has_joined || args.joined,
         is_new_region,
         has_changed: has_changed || has_opened_ports || is_new_region,
-        invites: !args.no_token,
+        is_restored: args.restore.is_some(),
+        invites: !args.no_token && args.restore.is_none(),
         has_via: args.choices.via.is_some(),
         out,
     };

@@ -1,6 +1,7 @@
 //! A host's backup: its configuration, its keys and its lasting state.
 
 mod archive;
+pub(crate) mod restore;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

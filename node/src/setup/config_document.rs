@@ -28,6 +28,11 @@ impl ConfigDocument {
     pub fn read(path: &Path) -> Result<ConfigDocument, Error> {
         let saved = if_found(gossip::text_file::open(path))
             .map_err(|error| Error::failed(format!("cannot read {}: {error}", path.display())))?;
+        ConfigDocument::parse(path, saved)
+    }
+
+    /// Like [`read`](Self::read), for a text that has been read already.
+    pub fn parse(path: &Path, saved: Option<String>) -> Result<ConfigDocument, Error> {
         let text = saved.as_deref().unwrap_or_default();
         let document =
             text.parse::<DocumentMut>().map_err(|e| not_toml(path, text, e.message(), e.span()))?;
@@ -98,6 +103,11 @@ impl ConfigDocument {
     pub fn check(&self, find_address: FindAddress<'_>) -> Result<Config, Error> {
         Config::parse(&self.path, &self.document.to_string(), std::iter::empty(), &[], find_address)
             .map_err(|error| Error { kind: ErrorKind::Invalid, ..error.into() })
+    }
+
+    /// The settings as the content of a file.
+    pub fn text(&self) -> String {
+        self.document.to_string()
     }
 
     /// Whether the settings differ from the file.

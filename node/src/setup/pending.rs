@@ -27,6 +27,11 @@ impl PendingStep {
         PendingStep(state_dir.join(REUSED_CA_KEY))
     }
 
+    /// `warren up --restore` has to write the rest of the backup's files.
+    pub fn restore(state_dir: &Path) -> PendingStep {
+        PendingStep(state_dir.join("pending-restore"))
+    }
+
     pub fn is_due(&self) -> bool {
         self.0.exists()
     }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use gossip::Liveness;
 use gossip::id::HostId;
 use gossip::stand_in::is_private;
 use node_api::client::Client;
@@ -34,6 +35,7 @@ pub struct Report {
     pub config: Config,
     pub has_joined: bool,
     pub is_new_region: bool,
+    pub is_restored: bool,
     /// Whether the command has changed anything on this host.
     pub has_changed: bool,
     /// Whether to create a token for the next host.
@@ -70,7 +72,7 @@ impl Report {
     /// The agent does not become ready, or containers on this host could not reach those on another.
     pub fn print(&self, progress: &mut Progress) -> Result<(), Error> {
         let client = Client::new(self.config.socket());
-        wait_until_ready(&client, &self.config, progress)?;
+        wait_until_ready(&client, &self.config, self.is_restored, progress)?;
         if self.is_new_region {
             client.put::<NetworkDetail>("/v1/networks/private", &NetworkRequest::default())?;
             PendingStep::first_network(&self.config.state_dir).end()?;
@@ -106,10 +108,9 @@ impl Report {
             output::note(
                 "if SSH reaches the next host, `warren hosts add USER@HOST` installs warren there and adds it",
             );
-            let key = self.config.state_dir.join(CA_KEY);
             output::note(&format!(
-                "keep a copy of {} in a safe place: you need it to replace this host",
-                key.display()
+                "run `warren backup FILE`, and keep that file in a safe place: it has {}, which you need to replace this host",
+                self.config.state_dir.join(CA_KEY).display()
             ));
         }
         if self.is_new_region && self.config.underlay.address_key.is_none() && is_private(address.ip()) {
@@ -144,10 +145,20 @@ impl Report {
             "the path to {host} carries at most {mtu} bytes; setting underlay.mtu to that"
         ));
         // Standard input has been read, and the token is not needed again.
-        let arguments = std::env::args_os().skip(1).filter(|word| word != "-");
+        let arguments = arguments_without_backup().into_iter().filter(|word| word != "-");
         let arguments: Vec<OsString> = arguments.chain(self.has_joined.then(|| "--joined".into())).collect();
         Err(service::exec(&arguments))
     }
+}
+
+/// The arguments of this command, without `--restore` and its file.
+fn arguments_without_backup() -> Vec<OsString> {
+    let mut arguments = Vec::from_iter(std::env::args_os().skip(1));
+    if let Some(at) = arguments.iter().position(|word| word == "--restore") {
+        arguments.drain(at..at + 2);
+    }
+    arguments.retain(|word| !word.as_encoded_bytes().starts_with(b"--restore="));
+    arguments
 }
 
 impl HostUp {
@@ -176,11 +187,17 @@ fn invite(client: &Client) -> Result<Option<Invitation>, Error> {
     }
 }
 
-fn wait_until_ready(client: &Client, config: &Config, progress: &mut Progress) -> Result<(), Error> {
+fn wait_until_ready(
+    client: &Client,
+    config: &Config,
+    is_restored: bool,
+    progress: &mut Progress,
+) -> Result<(), Error> {
     let before = progress.elapsed();
     loop {
         let why = match client.get::<Status>("/v1/status") {
             Ok(status) if status.ready => return Ok(()),
+            Ok(status) if is_restored && let Some(error) = without_survivors(&status) => return Err(error),
             Ok(mut status) => status.problems.drain(..).next().unwrap_or_default(),
             Err(error) if error.kind == ErrorKind::NoAgent => "the agent is starting".to_owned(),
             Err(error) => return Err(error),
@@ -201,4 +218,20 @@ fn wait_until_ready(client: &Client, config: &Config, progress: &mut Progress) -
         progress.waits_for(&format!("waiting for the region{reason}"));
         pause(Duration::from_millis(20));
     }
+}
+
+/// The error for a restored host that has found all others dead. Waiting would not help.
+fn without_survivors(status: &Status) -> Option<Error> {
+    let count = status.hosts.values().sum::<usize>();
+    let down =
+        [Liveness::Dead, Liveness::Expired].iter().filter_map(|liveness| status.hosts.get(liveness.as_str()));
+    if count < 2 || down.sum::<usize>() + 1 < count {
+        return None;
+    }
+
+    let advice = status.problems.first()?;
+    Some(
+        Error::unavailable(format!("{} is restored and running, but no other host answers", status.host))
+            .hint(advice),
+    )
 }
