@@ -1,5 +1,7 @@
 //! What is wrong around the agent's process: with its engine, its kernel, its configuration and its VXLAN port.
 
+mod engine_version;
+
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +28,7 @@ pub(super) fn report(
     kernel: Arc<NetlinkKernel>,
 ) {
     report_vxlan_port(findings, config.clone());
+    engine_version::report(findings, engine.clone());
     findings.add(move |state, ledger| {
         let mut found = taken_vnis(config.underlay.vxlan_port, ledger);
         if !*engine.responds().borrow() || engine.status().process.is_none() {
