@@ -86,12 +86,13 @@ fn liveness(host: &HostRow) -> String {
 }
 
 fn table(hosts: &[HostRow], out: &Output) {
-    // The column comes last, and only with a limited host, so that the others keep their places.
+    // New columns come last, so that the others keep their places.
     let has_limits = hosts.iter().any(|host| host.limit.is_some());
     let mut head = vec!["HOST", "LIVENESS", "GOSSIP", "VTEP", "MTU", "MEMBERS", "PATH", "RTT"];
     head.extend(["VERSION", "RELAY"].into_iter().filter(|_| out.is_wide()));
     let shown = head.len();
     head.extend(has_limits.then_some("LIMIT"));
+    head.push("ISSUER");
     out.rows(hosts, &head, |h| {
         let relay = h.relay_addresses.iter().map(ToString::to_string).chain(h.relay_name.clone());
         let relay = Vec::from_iter(relay.chain(h.tcp_port.map(|port| format!("{port}/tcp"))));
@@ -108,6 +109,7 @@ fn table(hosts: &[HostRow], out: &Output) {
             if relay.is_empty() { "-".to_owned() } else { relay.join(",") },
         ];
         let limit = h.limit.as_ref().map_or_else(|| "-".to_owned(), |networks| networks.join(","));
-        cells.into_iter().take(shown).chain(has_limits.then_some(limit)).collect()
+        let issuer = if h.issuer { "yes" } else { "-" };
+        cells.into_iter().take(shown).chain(has_limits.then_some(limit)).chain([issuer.to_owned()]).collect()
     });
 }

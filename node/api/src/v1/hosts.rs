@@ -63,6 +63,9 @@ pub struct HostRow {
     /// The only networks that it may use; null if it has no limit.
     #[serde(default)]
     pub limit: Option<Vec<String>>,
+    /// Whether it can issue and renew certificates, or could when it was last heard.
+    #[serde(default)]
+    pub issuer: bool,
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
@@ -84,6 +87,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
         relay_name: from_outside(host).seed,
         tcp_port: host.records.host.tcp_port,
         limit: host.is_limited().then(|| limit::names(&host.records.limit, &state.view)),
+        issuer: host.records.host.issues,
     };
     Json(state.view.remaining_hosts().map(row).collect())
 }
