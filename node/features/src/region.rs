@@ -11,6 +11,7 @@ mod memory;
 mod removal;
 mod removal_sync;
 mod revocation;
+mod rollback;
 mod saved_hosts;
 
 use std::sync::Arc;

@@ -69,7 +69,10 @@ impl Succession {
             self.find_orphans(local.gossiped.clone(), local.now);
         }
         if local.is_joined() {
-            apply_removals(local);
+            // A withdrawn guest or forward on an old disk would bring its removed network back.
+            if local.journal.has_compared_access {
+                apply_removals(local);
+            }
             self.adopt_orphans(local);
             hand_back(local);
         }
@@ -94,7 +97,10 @@ impl Succession {
             for network in
                 host.records.networks.keys().filter(|network| !host.is_limited() && records.keeps(**network))
             {
-                let is_still_kept = is_replaced && change.new.is_some_and(|new| new.records.keeps(*network));
+                let is_still_kept = is_replaced
+                    && change
+                        .new
+                        .is_some_and(|new| keeps_latest(new, *network, &host.records.networks[network]));
                 if !is_still_kept && let Some(record) = Networks::settings(last_view, *network) {
                     let former_keeper = change.host.clone();
                     self.orphans.insert(*network, OrphanedNetwork { record, former_keeper, since });
@@ -107,7 +113,8 @@ impl Succession {
     fn adopt_orphans(&mut self, local: &mut HostState) {
         self.orphans.retain(|network, orphan| {
             let is_removed = local.journal.host.removals.networks.get(network) == Some(orphan.record.counter);
-            !is_removed && !has_live_keeper(&local.view, *network)
+            let mut keepers = local.view.hosts_up().filter(|(_, host)| !host.is_limited());
+            !is_removed && !keepers.any(|(_, host)| keeps_latest(host, *network, &orphan.record))
         });
         if self.orphans.is_empty() {
             return;
@@ -127,6 +134,12 @@ impl Succession {
 fn may_have_lost_state(old: &Host, new: &Host) -> bool {
     let lists_removals = old.records.host.removals.is_some();
     old.generation != new.generation && (lists_removals || key(old) != key(new))
+}
+
+/// Whether a host keeps a network with the settings of `known`, or has created it again since. An old disk has neither.
+fn keeps_latest(host: &Host, network: NetworkId, known: &NetworkRecord) -> bool {
+    let kept = host.records.networks.get(&network).filter(|_| host.records.keeps(network));
+    kept.is_some_and(|kept| kept.has_settings_of(known) || kept.counter > known.counter)
 }
 
 fn key(host: &Host) -> Option<VerifyingKey> {

@@ -16,6 +16,7 @@ use node_state::host::{EventKind, HostState, Standing, projection};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use super::rollback;
 use crate::members::Recovery;
 
 /// Time until the next attempt after a failed join.
@@ -143,6 +144,8 @@ fn adopt(local: &mut HostState, view: Arc<View>) -> Result<(), Error> {
     for (node_id, generation) in removed.into_iter().flatten() {
         local.journal_mut().host.removed_hosts.insert(node_id, generation);
     }
+
+    rollback::restore_published(local);
     Ok(())
 }
 

@@ -106,6 +106,11 @@ impl SharedSettings {
     }
 }
 
+/// A record with the latest of its own settings and those of another.
+pub fn with_settings_of(record: NetworkRecord, other: &NetworkRecord) -> NetworkRecord {
+    SharedSettings::of(&record).merge(SharedSettings::of(other)).apply(record)
+}
+
 /// A change to one host's record of a network.
 struct RecordChange<'a> {
     host: &'a HostId,
