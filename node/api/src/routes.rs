@@ -12,7 +12,7 @@ use super::openapi::{Description, operation, optional_body, text};
 use super::public::{OPENMETRICS, health, metrics, ready};
 use super::v1::{
     catalog, diagnose, drain, findings, forwards, guests, hosts, invitations, map, members, names, networks,
-    region, reset, rotate_keys, rules, status, traffic,
+    region, reset, rotate_keys, rules, status, stored_state, traffic,
 };
 use super::{ApiState, openapi, page};
 
@@ -377,6 +377,10 @@ fn host_routes() -> ApiRouter<ApiState> {
                 optional_body(operation("rotateKeys", about, &[NotFound, Failed])(documented))
             }),
         )
+        .api_route("/v1/state/save", post_with(stored_state::save, operation("save_state",
+            "Writes the other hosts' records to disk now, for a backup.", &[Unavailable, Failed])))
+        .api_route("/v1/state/forget-lost", post_with(stored_state::forget_lost, operation("forget_lost",
+            "Withdraws the guests, forwards and invitations that this host has lost.", &[Unavailable, Failed])))
         .api_route(
             "/v1/reset",
             post_with(

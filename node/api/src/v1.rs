@@ -20,4 +20,5 @@ pub(crate) mod reset;
 pub(crate) mod rotate_keys;
 pub(crate) mod rules;
 pub(crate) mod status;
+pub(crate) mod stored_state;
 pub(crate) mod traffic;

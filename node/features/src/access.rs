@@ -11,12 +11,21 @@ use node_agent::{AgentState, Handle, Registry, lost_at_restart, stopping};
 use node_state::error::Error;
 use node_state::finding::Finding;
 use node_state::host::model::{ItemFile, ItemId};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 pub use self::held::describe;
 pub(crate) use self::held::guest_key;
 pub(crate) use self::own_list::{end, tracked};
 
 const FORGET: &str = "warren region forget-lost";
+
+/// What this host no longer reports as lost.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ForgottenAccess {
+    /// The guests, forwards and invitations, each described for people.
+    pub forgotten: Vec<String>,
+}
 
 pub(crate) fn start(handle: &Handle, registry: &mut Registry) {
     registry.findings.add(|state, _| findings(state));
@@ -30,11 +39,11 @@ pub(crate) async fn wait_until_compared(handle: &Handle) -> Result<(), Error> {
     compared.await.map(drop).map_err(|_| stopping())
 }
 
-/// Withdraws what this host has lost. Returns what that was.
-pub async fn forget_lost(handle: &Handle) -> Result<Vec<String>, Error> {
+/// Withdraws what this host has lost.
+pub async fn forget_lost(handle: &Handle) -> Result<ForgottenAccess, Error> {
     let forgotten = handle.change(own_list::forget_lost).await?;
     handle.wait_for_disk(ItemId::Host(ItemFile::ACCESS)).await.map_err(lost_at_restart)?;
-    Ok(forgotten)
+    Ok(ForgottenAccess { forgotten })
 }
 
 fn findings(state: &AgentState) -> Vec<Finding> {

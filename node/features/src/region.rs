@@ -157,6 +157,20 @@ impl Presence {
         })
     }
 
+    /// Waits for the journal, and saves the other hosts' records, which a busy host would do up to an hour later.
+    pub async fn save_all(&self, store: &impl Store) -> Result<(), Error> {
+        self.handle.wait_for_disk(ItemId::Host(ItemFile::RULES)).await?;
+
+        let _turn = self.saving_hosts.lock().await;
+        let Some(view) =
+            self.handle.change(|local| local.is_joined().then(|| saved_hosts::worth_saving(local))).await?
+        else {
+            return Ok(());
+        };
+        let saved = store.set_known_hosts(&self.handle.host, view).await;
+        saved.map_err(|error| Error::failed(error.to_string()).hint("free up space in state_dir"))
+    }
+
     /// Publishes this host's own removal, which takes effect once the agent has stopped. A later start undoes the
     /// removal, because it uses a higher generation.
     pub async fn leave(&self) -> Result<(), Error> {

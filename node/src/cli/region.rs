@@ -15,6 +15,7 @@ use clap::{Args, Subcommand};
 use gossip::id::{HostId, IdOrName, NetworkId, Region};
 use gossip::trust::certificate::{HostCertificate, from_pem_file};
 use node_api::client::Client;
+use node_features::access::ForgottenAccess;
 use node_features::certificates;
 use node_features::certificates::ca_files;
 use node_state::error::Error;
@@ -41,6 +42,8 @@ pub enum RegionCommand {
     Rotate(authorities::RotateArgs),
     /// Show the region's certificates and revocations
     Show,
+    /// Withdraw the guests, forwards and invitations that this host has lost, as `warren status` lists them
+    ForgetLost,
     /// Replace a CA of warren 0.1.0, and the certificates that it has issued
     Upgrade(upgrade::UpgradeArgs),
 }
@@ -50,7 +53,7 @@ pub struct Init {
     /// Name of the region, for example osc-fr1
     #[arg(long)]
     region: Region,
-    /// Output directory; keep ca.key secret and off the hosts
+    /// Output directory; keep ca.key secret. If no host gets it, add an issuer with `warren region issuer add`
     #[arg(long)]
     dir: PathBuf,
 }
@@ -93,10 +96,22 @@ pub fn run(client: &Client, command: RegionCommand, out: &Output) -> Result<Exit
         RegionCommand::Rotate(args) => return authorities::rotate(client, &args, out),
         RegionCommand::Upgrade(args) => return upgrade::run(&args, out),
         RegionCommand::Show => return show::run(client, out),
+        RegionCommand::ForgetLost => return forget_lost(client, out),
     };
     out.one(&written, &written.certificate.display().to_string(), || {
         vec![format!("wrote {} and {}", written.certificate.display(), written.key.display())]
     });
+    Ok(ExitCode::SUCCESS)
+}
+
+fn forget_lost(client: &Client, out: &Output) -> Result<ExitCode, Error> {
+    let result: ForgottenAccess = client.post("/v1/state/forget-lost", &())?;
+    let mut lines = Vec::from_iter(result.forgotten.iter().map(|what| format!("forgot {what}")));
+    if lines.is_empty() {
+        lines.push("this host has lost nothing".to_owned());
+    }
+
+    out.one(&result, &result.forgotten.join("\n"), || lines);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -82,7 +82,7 @@ async fn a_replaced_forward_is_removed_and_its_successor_is_reported() {
     assert!(!is_exposing(&host));
     reports(&host, "access-lost").await;
     assert_eq!(
-        forget_lost(&host.handle).await.unwrap(),
+        forget_lost(&host.handle).await.unwrap().forgotten,
         ["the exposed service db:80 → 127.0.0.1:81 of shop"]
     );
     reports_no(&host, "access-lost").await;
