@@ -130,6 +130,10 @@ impl Forwards {
 
     /// Starts a forward, and stores it if that works.
     pub async fn add(self: Arc<Self>, forward: Forward) -> Result<StartedForward, Error> {
+        if let Some(field) = forward.unknown.keys().next() {
+            return Err(Error::invalid(format!("unknown field `{field}` in the forward"))
+                .hint("correct it, or restart the agent if it is older than this command"));
+        }
         exposed::check_labels(&forward)?;
         let _turn = self.turn.lock().await;
         let id = forward.id();

@@ -107,6 +107,7 @@ pub fn run(client: &Client, args: ExposeArgs, out: &Output) -> Result<ExitCode, 
         beside_containers: args.beside_containers,
         per_host: args.per_host,
         labels,
+        unknown: Default::default(),
     };
     commands::start(client, forward, args.detach, out)
 }

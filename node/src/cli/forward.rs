@@ -95,6 +95,7 @@ pub fn run(client: &Client, args: ForwardArgs, out: &Output) -> Result<ExitCode,
         beside_containers: false,
         per_host: false,
         labels: BTreeMap::new(),
+        unknown: BTreeMap::new(),
     };
     if forward.public && !forward.ports.iter().any(|port| port.listen.is_public()) {
         let listen = &forward.ports[0].listen;

@@ -14,7 +14,7 @@ use crate::text::schema;
 
 /// Ports that lead from a host into a private network, or out of it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[schemars(deny_unknown_fields)]
 pub struct Forward {
     /// The direction.
     pub command: ForwardCommand,
@@ -48,6 +48,10 @@ pub struct Forward {
     /// For `expose`: the labels with which the catalog lists it. Without any, it is not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// The options of later releases. They are stored again, so that they outlast a downgrade.
+    #[serde(flatten)]
+    #[schemars(skip)]
+    pub unknown: BTreeMap<String, serde_json::Value>,
 }
 
 /// The direction of a forward.
@@ -112,6 +116,7 @@ impl Forward {
 
     fn essence(&self) -> Forward {
         let mut sorted = Forward { beside_containers: false, per_host: false, ..self.clone() };
+        sorted.unknown.clear();
         sorted.ports.sort();
         sorted.aliases.sort();
         sorted
@@ -179,5 +184,20 @@ impl fmt::Display for PortAddress {
 impl fmt::Display for ForwardCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_option_of_a_later_release_is_kept() {
+        let stored =
+            json!({ "command": "expose", "network": "shop", "app": "db", "ports": [], "later": [1] });
+        let forward: Forward = serde_json::from_value(stored).unwrap();
+        assert_eq!(json!(forward)["later"], json!([1]));
     }
 }
