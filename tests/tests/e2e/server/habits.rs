@@ -122,6 +122,11 @@ fn the_playbook_of_the_guide_changes_nothing_in_its_second_run() {
 
     b.run("systemctl disable warren").ok();
     assert_eq!(b.run("warren up -o json").json()["changed"], true);
+
+    a.run("warren down --yes").ok();
+    let run = a.run("ansible-playbook -i inventory.ini warren.yml");
+    assert!(run.code != 0 && run.stdout.contains("host-a has lost its region"), "{run:?}");
+    assert!(!a.file("/var/lib/warren").exists());
 }
 
 #[test]
