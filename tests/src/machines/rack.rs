@@ -51,6 +51,8 @@ impl Firewall {
 pub struct Server {
     number: u8,
     dir: PathBuf,
+    /// The root file system that its disk started from.
+    root: PathBuf,
     switch: Netns,
     is_plugged: bool,
     power: Option<Power>,
@@ -102,7 +104,14 @@ impl Server {
         let dir = PathBuf::from(format!("{}-server-{number}", lab.dir().display()));
         nspawn::mount_root(&[Path::new(root)], &dir);
 
-        let server = Server { number, dir, switch: lab.underlay().clone(), is_plugged: true, power: None };
+        let server = Server {
+            number,
+            dir,
+            root: root.into(),
+            switch: lab.underlay().clone(),
+            is_plugged: true,
+            power: None,
+        };
         server.configure();
         server
     }
@@ -277,6 +286,27 @@ impl Server {
         power.nspawn.kill();
         power.netns.unmount();
         _ = fs::remove_file(power.netns.path());
+    }
+
+    /// Cuts the power, and copies the whole disk, as a snapshot of a running machine would.
+    #[track_caller]
+    pub fn take_snapshot(&mut self) {
+        self.cut_power();
+        self.copy_disk("rm -rf snapshot && mkdir snapshot && cp -a upper docker snapshot");
+    }
+
+    /// Cuts the power, and puts the disk of the last snapshot back.
+    #[track_caller]
+    pub fn roll_back(&mut self) {
+        self.cut_power();
+        self.copy_disk("umount root && rm -rf upper work docker && cp -a snapshot/upper snapshot/docker .");
+        nspawn::mount_root(&[&self.root], &self.dir);
+    }
+
+    #[track_caller]
+    fn copy_disk(&self, script: &str) {
+        let output = Command::new("sh").args(["-c", script]).current_dir(&self.dir).output();
+        Outcome::of(script.to_owned(), &output.expect("sh runs")).ok();
     }
 
     /// The server's network namespace during this boot.

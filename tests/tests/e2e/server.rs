@@ -1,19 +1,23 @@
 //! warren on whole servers: whatever happens to it, everything else behaves as on a server without it. Comments name the
 //! public reports about other products that a check repeats.
 
+mod backup;
 mod boot;
 mod habits;
 mod laptops;
 mod life;
 mod removal;
+mod restore;
 mod returning;
 mod slowness;
 
 use std::path::PathBuf;
 
+use hickory_proto::rr::RecordType;
 use tests::machines::breakage::{Breakage, SPARE};
 use tests::machines::rack::{Firewall, Server};
-use tests::{Lab, eventually, patience, process, seconds, want};
+use tests::programs::device::DeviceTunnel;
+use tests::{Lab, Netns, eventually, patience, process, seconds, want};
 
 /// A server that has the binary, and nothing else of warren.
 fn with_binary(lab: &Lab, number: u8, firewall: Option<Firewall>) -> Server {
@@ -91,6 +95,15 @@ fn wait_until_healthy(server: &Server) {
 fn assert_cause_is_shown(server: &Server, breakage: Breakage) {
     server.run(&format!("{SPARE} status")).refused(3, &[breakage.words()]);
     server.run("docker run --rm --network private web true").refused(125, &[breakage.words()]);
+}
+
+/// Checks that a guest's file gets no answer from a new session.
+#[track_caller]
+fn assert_is_refused(device: &Netns, file: &str) {
+    let tunnel = DeviceTunnel::up(device, file);
+    assert!(tunnel.lookup("web.private.internal", RecordType::A).is_err());
+    let handshakes = device.run(&format!("wg show {} latest-handshakes", tunnel.ifname));
+    assert!(handshakes.trim_end().ends_with("\t0"), "{handshakes}");
 }
 
 /// What warren must leave as it was: Docker's networks, the units, the firewall, the interfaces and the files.

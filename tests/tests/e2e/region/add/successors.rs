@@ -62,7 +62,7 @@ fn ephemeral_hosts_get_unique_names_and_a_report_has_no_secret() {
         machine.connect(&lab, number);
     }
     let [a, one, other] = &machines;
-    assert!(a.warren("up --region lab").ok().stderr.contains("keep a copy of /var/lib/warren/ca.key"));
+    assert!(a.warren("up --region lab").ok().stderr.contains("run `warren backup FILE`"));
 
     let token = a.warren("invite --ephemeral --uses 2 --network private").token();
     for runner in [one, other, one] {
