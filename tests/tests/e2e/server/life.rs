@@ -1,8 +1,8 @@
 //! A server's life, beside the same server without warren.
 //!
 //! A seed gives a firewall, Docker's settings, and a sequence of boots, faults and repairs. After each step, the containers
-//! outside of warren behave as on the control. Whenever warren should work, its containers reach another host. After the
-//! uninstall, both servers are alike.
+//! outside of warren behave as on the control. Whenever warren should work, its containers reach another host, and what
+//! was withdrawn stays closed. After the uninstall, both servers are alike.
 //!
 //! `make server-life SEEDS=1..30` runs more seeds than CI.
 
@@ -21,8 +21,8 @@ use tests::wait::timed;
 use tests::{Lab, Netns, Outcome, eventually, process, seconds, want};
 
 use super::{
-    assert_cause_is_shown, footprint, join, previous_release, promptly, running, status_with,
-    wait_until_healthy, with_binary,
+    assert_cause_is_shown, assert_is_refused, footprint, join, previous_release, promptly, running,
+    status_with, wait_until_healthy, with_binary,
 };
 
 /// Random steps per seed.
@@ -42,6 +42,11 @@ enum Step {
     BreakAndReboot(Breakage),
     Repair,
     Upgrade,
+    /// A snapshot of the disk with a guest and an exposed service, which are then withdrawn.
+    Snapshot,
+    RollBack,
+    /// The cable returns after the checks.
+    RollBackWithoutNetwork,
     /// A reboot at which the engine needs this many seconds to start.
     SlowBoot(u32),
     Down(FirstRun),
@@ -94,6 +99,9 @@ struct Life {
     laptop: Netns,
     /// To the server. It stays on, whatever happens there.
     tunnel: Option<DeviceTunnel>,
+    phone: Netns,
+    /// The file of the withdrawn guest, while there is a snapshot.
+    withdrawn_file: Option<String>,
     firewall: Option<Firewall>,
     condition: Condition,
 }
@@ -114,6 +122,8 @@ impl Life {
             control: Server::rent(lab, 3, firewall),
             laptop: public_device(lab, 100),
             tunnel: None,
+            phone: public_device(lab, 101),
+            withdrawn_file: None,
             firewall,
             condition: Condition::Working,
         };
@@ -164,6 +174,11 @@ impl Life {
         if self.firewall.is_some() {
             steps.push(Step::RestartFirewall);
         }
+        if self.withdrawn_file.is_some() {
+            steps.extend([Step::RollBack, Step::RollBackWithoutNetwork].repeat(2));
+        } else if self.condition == Condition::Working {
+            steps.extend([Step::Snapshot; 4]);
+        }
         match self.condition {
             Condition::Working => {
                 steps.extend([Step::Break(breakage), Step::BreakAndReboot(breakage), Step::Down(first_run)]);
@@ -180,7 +195,7 @@ impl Life {
         self.apply(step);
         self.check_bystanders();
 
-        if step == Step::BootWithoutNetwork {
+        if [Step::BootWithoutNetwork, Step::RollBackWithoutNetwork].contains(&step) {
             if self.condition == Condition::Working {
                 self.server.reaches("both", "web");
             }
@@ -196,6 +211,7 @@ impl Life {
                 wait_for_page(&self.server, 8081, seconds(60));
                 assert_eq!(self.tunnel.as_ref().unwrap().page("far.private.internal"), "Welcome\n");
                 wait_until_healthy(&self.server);
+                self.check_withdrawals();
             }
             Condition::Broken(breakage) => assert_cause_is_shown(&self.server, breakage),
             Condition::Down => assert!(running(&self.server).contains(&"both".to_owned())),
@@ -234,7 +250,17 @@ impl Life {
             Step::Repair => self.repair(),
             Step::Upgrade => {
                 self.peer.run("warren hosts add admin@192.0.2.2 --open-firewall").ok();
+                repair_in_shell("engine-outdated", seconds(60), |line| self.server.run(line));
                 self.store_outsiders();
+            }
+            Step::Snapshot => self.take_snapshot(),
+            Step::RollBack | Step::RollBackWithoutNetwork => {
+                self.on_both(|server| {
+                    server.roll_back();
+                    server.set_plugged(step == Step::RollBack);
+                    server.boot();
+                });
+                self.condition = Condition::Working;
             }
             Step::SlowBoot(delay_s) => {
                 self.server.delay_engine(delay_s);
@@ -248,6 +274,8 @@ impl Life {
                 }
                 assert!(!self.server.file("/var/lib/warren").exists(), "{down:?}");
                 assert_eq!(self.server.run("pgrep -af '^warren serve-forward'").stdout, "");
+                // The host returns with another key, so its snapshot would be refused.
+                self.withdrawn_file = None;
                 self.condition = Condition::Down;
             }
             Step::Up(first_run) => {
@@ -262,6 +290,26 @@ impl Life {
                 self.condition = Condition::Working;
             }
         }
+    }
+
+    fn take_snapshot(&mut self) {
+        self.server.run("warren expose -d --network private secret 80=127.0.0.1:8080").ok();
+        let file = self.server.run("warren guest add mallory --network private").ok().stdout.clone();
+        self.on_both(|server| {
+            server.take_snapshot();
+            server.boot();
+        });
+        self.peer.reaches("far", "secret");
+        DeviceTunnel::up(&self.phone, &file).page("far.private.internal");
+
+        self.server.run("warren expose rm secret && warren guest rm mallory").ok();
+        self.withdrawn_file = Some(file);
+    }
+
+    fn check_withdrawals(&self) {
+        let Some(file) = &self.withdrawn_file else { return };
+        assert_is_refused(&self.phone, file);
+        assert_eq!(self.peer.run("docker exec far timeout 3 wget -qO- http://secret").stdout, "");
     }
 
     /// Repairs the files, and does what warren says.
