@@ -5,6 +5,7 @@ mod attackers;
 mod input;
 mod life;
 mod reach;
+mod rollback;
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
