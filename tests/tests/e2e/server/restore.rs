@@ -54,7 +54,7 @@ impl Office {
         a.install(binary);
         b.install(binary);
         a.run("warren up --region lab --address 192.0.2.1 --no-token").ok();
-        a.run("warren network create shop && warren network create lab && warren network create old").ok();
+        a.run("warren network create shop && warren network create lab --subnet 10.88.0.0/24 && warren network create old").ok();
         join(&a, &b, "");
 
         a.run("for rule in 'alice.guest db:80' 'bob.guest db:80' 'db wiki:80' 'db admin:80'; do warren allow --network shop $rule; done").ok();
@@ -86,6 +86,10 @@ impl Office {
         self.a.run("warren network rm old").ok();
         add_guest(&self.a, "carol");
         self.a.run("warren rules rm --network shop db admin:80").ok();
+
+        eventually(seconds(10), "host-b has fetched the removal", || {
+            want(self.b.run("grep -q pn- /var/lib/warren/removals.json").code == 0, ())
+        });
     }
 
     #[track_caller]
@@ -103,7 +107,7 @@ impl Office {
             assert_is_internal(server, "vault");
             eventually(seconds(10), "what was removed is gone", || {
                 let all =
-                    server.run("warren rules --network shop; warren dns ls --network shop; warren networks");
+                    server.run("warren rules --network shop; warren dns ls --network shop; warren networks; docker network ls");
                 want(!all.ok().stdout.contains("admin") && !all.stdout.contains("old"), all)
             });
         }
@@ -152,7 +156,7 @@ fn a_snapshot_reopens_nothing() {
     let lab = Lab::new("snapshot");
     let mut office = Office::open(&lab, &process::warren());
     let stranger = with_binary(&lab, 3, None);
-    office.a.serve("probe", "lab");
+    office.a.serve("probe", "lab --ip 10.88.0.50");
     office.a.run("docker exec probe ip route | grep default").ok();
     office.a.take_snapshot();
     office.a.boot();

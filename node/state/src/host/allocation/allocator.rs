@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::coordinators::Coordinators;
 use super::grants::Grants;
-use super::ledger::{Claim, Claims, Ledger};
+use super::ledger::{Claim, ClaimState, Claims, Ledger};
 use super::protocol::AllocationRequest;
 use super::resource::Resource;
 
@@ -100,11 +100,14 @@ pub enum Next {
 
 impl Allocator<'_> {
     /// The claims that block a chosen resource. Claims of dead hosts do not block it, so that their members can be
-    /// replaced.
-    fn blocking<'c>(&self, claims: &'c [Claim]) -> impl Iterator<Item = &'c Claim> {
+    /// replaced. Nor do the requester's own vanished members: after a restore, the same containers ask again.
+    fn blocking<'c>(&self, claims: &'c [Claim], requester: &HostId) -> impl Iterator<Item = &'c Claim> {
         // An isolated host honours the claims of dead hosts too, because all other hosts look dead to it.
         let isolated = self.coordinators.is_isolated();
-        claims.iter().filter(move |claim| isolated || !claim.is_dead)
+        claims.iter().filter(move |claim| {
+            let is_own_retained = claim.host == *requester && matches!(claim.state, ClaimState::Retained(_));
+            !is_own_retained && (isolated || !claim.is_dead)
+        })
     }
 
     fn is_granted(&self, resource: &Resource) -> bool {

@@ -229,7 +229,11 @@ impl Attempt {
         let lifetime = allocator.coordinators.stabilization_period() / 2;
         let is_old = |requested: Instant| allocator.now >= requested + lifetime;
         let claims = allocator.ledger.claims(requirements.network);
-        let is_held = |claims| allocator.blocking(claims).any(|claim| claim.state == ClaimState::Live);
+        let is_held = |claims| {
+            allocator
+                .blocking(claims, allocator.coordinators.local())
+                .any(|claim| claim.state == ClaimState::Live)
+        };
         let ordinal = requirements.ordinal.as_ref();
         let is_ordinal_held =
             |n: u32| ordinal.is_some_and(|of| is_held(claims.ordinal_claims(of.app, &of.process, n)));

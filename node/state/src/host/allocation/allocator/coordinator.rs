@@ -101,7 +101,9 @@ impl Allocator<'_> {
         }
         // A released address is granted before its cool-down ends: the caller has requested it explicitly.
         let claims = self.ledger.claims(network).address_claims(address);
-        if let Some(holder) = self.blocking(claims).find(|claim| claim.state != ClaimState::Released) {
+        if let Some(holder) =
+            self.blocking(claims, requester).find(|claim| claim.state != ClaimState::Released)
+        {
             return taken(holder);
         }
         self.grants.grant(resource, requester, self.now);
@@ -123,7 +125,7 @@ impl Allocator<'_> {
     ) -> AllocationResponse {
         let ordinal = chosen.unwrap_or_else(|| self.lowest_free_ordinal(network, app, process));
         let claims = self.ledger.claims(network).ordinal_claims(app, process, ordinal);
-        if let Some(holder) = self.blocking(claims).next() {
+        if let Some(holder) = self.blocking(claims, requester).next() {
             return taken(holder);
         }
         let resource = Resource::Ordinal(network, app, process.clone(), ordinal);

@@ -207,7 +207,7 @@ impl Allocator<'_> {
         // two members gets a new ordinal later.
         let ordinal = chosen.unwrap_or_else(|| self.lowest_free_ordinal(network, app, process));
         let claims = self.ledger.claims(network).ordinal_claims(app, process, ordinal);
-        if let Some(holder) = self.blocking(claims).next() {
+        if let Some(holder) = self.blocking(claims, self.coordinators.local()).next() {
             let holder = ResourceHolder { host: holder.host.clone(), member: Some(holder.member.clone()) };
             return Err(AllocationError::OrdinalHeld { ordinal, process: process.clone(), holder });
         }
