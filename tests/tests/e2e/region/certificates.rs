@@ -87,6 +87,35 @@ fn the_third_host_joins_through_the_second_and_their_containers_talk() {
 }
 
 #[test]
+fn an_issuer_with_an_old_disk_renews_a_host_that_has_a_new_key() {
+    let lab = Lab::new("old-issuer");
+    let [a, b] = &["a", "b"].map(|name| lab.host(name));
+    a.make_issuer();
+    a.set("tls.lifetime_s", "20");
+    a.start_agent();
+    a.wait_serving();
+    join(&lab, b, &invite(a, &[])).unwrap();
+    let file = a.dir().join("state/invitations.json");
+    let old_names = fs::read(&file).unwrap();
+
+    // Certificates are dated in seconds.
+    tests::wait::pause(seconds(2));
+    a.warren(&["hosts", "rm", "b"]).ok();
+    join(&lab, b, &invite(a, &[])).unwrap();
+    let first_expiry = gossip::unix_s() + 20;
+    a.kill_agent();
+    fs::write(&file, old_names).unwrap();
+    a.start_agent();
+
+    b.start_agent();
+    b.wait_ready();
+    eventually(seconds(20), "b has a new certificate", || {
+        let status = b.warren(&["status", "-o", "json"]).json();
+        want(status["certificate_expires"].as_i64() > Some(first_expiry), status)
+    });
+}
+
+#[test]
 fn certificates_are_renewed_under_traffic() {
     let lab = Lab::new("renewed");
     let hosts = ["a", "b"].map(|name| lab.host(name));
