@@ -8,7 +8,7 @@ use gossip::Gossip;
 use gossip::id::{HostId, Region};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
-use node_state::host::{HostState, KernelStatus};
+use node_state::host::{EventKind, HostState, KernelStatus};
 use node_state::metrics::Metrics;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::persist::JournalStatus;
 use super::requests::{HostRequest, encode};
 use super::snapshot::AgentState;
+use crate::caller;
 use crate::dns::DnsService;
 
 /// Time limit for a write to disk.
@@ -92,13 +93,21 @@ impl Handle {
         Ok((result, revisions.kernel))
     }
 
+    /// Adds an event, unless the agent is stopping.
+    pub async fn record(&self, kind: EventKind, detail: String) {
+        _ = self.change(move |local| local.events.add(kind, detail)).await;
+    }
+
     async fn submit<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut HostState, &mut DnsService) -> T + Send + 'static,
     ) -> Result<(T, Revisions), Error> {
         let (reply, response) = oneshot::channel();
+        let user = caller::user();
         let job: Job = Box::new(|local, dns| {
+            local.events.set_user(&local.here.host, user);
             let result = change(local, dns);
+            local.events.set_user(&local.here.host, None);
             Box::new(|revisions| drop(reply.send((result, revisions))))
         });
         self.jobs.send(job).await.map_err(|_| stopping())?;

@@ -4,6 +4,7 @@
 //! The loop never calls a feature. A feature holds a [`Handle`], with which it reads snapshots, submits changes and asks
 //! other hosts. It adds its timers, its answers to other hosts and its findings to a [`Registry`].
 
+pub mod caller;
 mod confirmations;
 pub mod dns;
 mod event_loop;

@@ -20,6 +20,7 @@ mod readers;
 pub mod reference;
 mod routes;
 pub(crate) mod runtime_networks;
+mod users;
 pub(crate) mod v1;
 
 use std::convert::Infallible;
@@ -38,7 +39,7 @@ use netplumb::NetlinkKernel;
 use node_agent::AgentState;
 use node_agent::store::{DirStore, gone};
 use node_features::assembly::Features;
-use node_features::connections::{Limit, serve};
+use node_features::connections::{Limit, serve, serve_each};
 use node_state::config::Config;
 use node_state::metrics::Metrics;
 use tokio::net::{TcpListener, UnixListener};
@@ -133,7 +134,9 @@ impl Api {
         let on_socket = private(api.clone()).layer(move_reads.clone());
         let on_tcp = public(api).layer(move_reads);
         let tasks = vec![
-            tokio::spawn(serve(socket, on_socket, Limit::Wait(SOCKET_CONNECTIONS_MAX))),
+            tokio::spawn(serve_each(socket, Limit::Wait(SOCKET_CONNECTIONS_MAX), move |stream| {
+                users::routes_for(stream.peer_cred().ok(), on_socket.clone())
+            })),
             tokio::spawn(async { serve(tcp.await, on_tcp, Limit::CloseOldest(TCP_CONNECTIONS_MAX)).await }),
         ];
         Ok(Api { tasks, socket: kept })

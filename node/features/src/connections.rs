@@ -48,6 +48,18 @@ pub async fn serve(listener: impl Listener, routes: Router, limit: Limit) -> Inf
     .await
 }
 
+/// Like [`serve`], with routes that depend on who has connected.
+pub async fn serve_each<L: Listener>(
+    listener: L,
+    limit: Limit,
+    routes: impl Fn(&L::Io) -> Router,
+) -> Infallible {
+    serve_callers(listener, limit, move |stream| {
+        Some(HttpCaller { key: None, routes: routes(stream), buffer_bytes_max: None })
+    })
+    .await
+}
+
 /// Like [`serve`], and closes the connections for which `identify` returns None.
 pub(crate) async fn serve_callers<L: Listener>(
     mut listener: L,

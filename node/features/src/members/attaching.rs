@@ -49,7 +49,7 @@ impl<K: Kernel> Members<K> {
     ) -> Result<(Entry, Propagation), Error> {
         let pending = self.pending.begin(request.network.id(&self.handle.region), &request.container);
         let _disconnected = pending.cancel_on_drop();
-        match tokio::spawn(self.run_attach(request, pending)).await {
+        match node_agent::caller::spawn(self.run_attach(request, pending)).await {
             Ok(attached) => attached,
             Err(error) if error.is_cancelled() => Err(stopping()),
             Err(error) => Err(Error::failed(format!("the attach task failed: {error}"))),

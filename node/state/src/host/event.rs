@@ -2,10 +2,13 @@
 
 use std::fmt;
 
+use gossip::id::HostId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use time::format_description::well_known::Rfc3339;
 use time::{OffsetDateTime, UtcOffset};
+
+use crate::text::schema;
 
 /// An event on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -20,6 +23,29 @@ pub struct Event {
     pub kind: EventKind,
     /// A description of the event.
     pub detail: String,
+    /// Who has asked for the change. Absent if this host has only followed another one, or has acted by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<Operator>,
+}
+
+/// The description, with the operator.
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.by {
+            Some(by) => write!(f, "{} (by {} on {})", self.detail, by.user, by.host),
+            None => f.write_str(&self.detail),
+        }
+    }
+}
+
+/// The caller of an agent's API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Operator {
+    /// The agent's host.
+    #[schemars(with = "schema::HostId")]
+    pub host: HostId,
+    /// The Unix user, or the one who has become root with sudo or su. A number if `/etc/passwd` has no name for it.
+    pub user: String,
 }
 
 /// Kinds of events.
@@ -84,6 +110,54 @@ pub enum EventKind {
     TunnelUp,
     /// The packets to a host moved from VXLAN to a link, or back.
     PathChanged,
+    /// A network was created on this host.
+    NetworkCreated,
+    /// A setting of a network changed that has no kind of its own.
+    NetworkChanged,
+    /// A network was removed through this host.
+    NetworkRemoved,
+    /// A guest was added to this host.
+    GuestAdded,
+    /// A guest was removed.
+    GuestRemoved,
+    /// `warren forward` or `warren expose` opened ports.
+    ForwardAdded,
+    /// A forward or an exposed service was removed.
+    ForwardRemoved,
+    /// This host printed a token.
+    InvitationCreated,
+    /// An invitation was withdrawn through this host.
+    InvitationWithdrawn,
+    /// An operator changed which hosts or authorities the region trusts.
+    TrustChanged,
+    /// An operator changed something on another host. Only issuers are told.
+    RemoteChange,
+}
+
+impl Event {
+    /// Whether it changes who can reach what. Other events do not push such a one out of the log.
+    pub fn changes_access(&self) -> bool {
+        match self.kind {
+            // Without an operator, a Compose project or an ephemeral host has ended, which is churn.
+            EventKind::NetworkRemoved | EventKind::HostRemoved => self.by.is_some(),
+            EventKind::RulesChanged
+            | EventKind::ForwardingChanged
+            | EventKind::RequestsChanged
+            | EventKind::NetworkCreated
+            | EventKind::NetworkChanged
+            | EventKind::GuestAdded
+            | EventKind::GuestRemoved
+            | EventKind::ForwardAdded
+            | EventKind::ForwardRemoved
+            | EventKind::InvitationCreated
+            | EventKind::InvitationWithdrawn
+            | EventKind::TrustChanged
+            | EventKind::HostAdmitted
+            | EventKind::HostRevoked
+            | EventKind::Draining => true,
+            _ => false,
+        }
+    }
 }
 
 /// The name in JSON.

@@ -9,35 +9,76 @@ use gossip::record::MemberState;
 use gossip::view::{Host, HostChange};
 use time::UtcOffset;
 
-use super::event::{Event, EventKind, rfc3339};
+use super::event::{Event, EventKind, Operator, rfc3339};
 use crate::host::allocation::ViewChanges;
+use crate::text::printable;
 
-/// How many events are kept.
+/// How many events of each group are kept.
 const EVENTS_MAX: usize = 256;
 /// Maximum number of host names listed in one event.
 const NAMED_MAX: usize = 8;
+
+/// An event pushes out only one of its own group, so that neither containers nor other hosts can erase this host's history.
+#[derive(PartialEq)]
+enum EventGroup {
+    Access,
+    Remote,
+    Other,
+}
+
+impl EventGroup {
+    fn of(event: &Event) -> EventGroup {
+        match event.kind {
+            EventKind::RemoteChange => EventGroup::Remote,
+            _ if event.changes_access() => EventGroup::Access,
+            _ => EventGroup::Other,
+        }
+    }
+}
 
 /// A bounded log of events.
 pub struct EventLog {
     clock: WallClock,
     log: Arc<VecDeque<Event>>,
+    operator: Option<Operator>,
 }
 
 impl EventLog {
     /// Continues the log of the previous run.
     pub fn new(clock: WallClock, log: Arc<VecDeque<Event>>) -> EventLog {
-        EventLog { clock, log }
+        EventLog { clock, log, operator: None }
     }
 
-    /// Adds an event with the current time.
+    /// Sets the user of this host who causes the events that follow.
+    pub fn set_user(&mut self, host: &HostId, user: Option<String>) {
+        self.operator = user.map(|user| Operator { host: host.clone(), user });
+    }
+
+    /// Adds an event with the current time. A change of access is also logged.
     pub fn add(&mut self, kind: EventKind, detail: String) {
+        self.push(kind, detail, self.operator.clone());
+    }
+
+    /// Adds what a user of another host has changed.
+    pub fn add_remote(&mut self, host: HostId, user: String, detail: String) {
+        self.push(EventKind::RemoteChange, detail, Some(Operator { host, user }));
+    }
+
+    fn push(&mut self, kind: EventKind, detail: String, by: Option<Operator>) {
         let number = self.log.back().map_or(0, |event| event.number) + 1;
         let at_ms = self.now_ms();
-        let log = Arc::make_mut(&mut self.log);
-        if log.len() >= EVENTS_MAX {
-            log.pop_front();
+        let event = Event { number, at: rfc3339(at_ms, UtcOffset::UTC), at_ms, kind, detail, by };
+        let group = EventGroup::of(&event);
+        if group != EventGroup::Other {
+            tracing::info!(event = %kind, "{}", printable(&event.to_string()));
         }
-        log.push_back(Event { number, at: rfc3339(at_ms, UtcOffset::UTC), at_ms, kind, detail });
+
+        let log = Arc::make_mut(&mut self.log);
+        let places = Vec::from_iter((0..log.len()).filter(|place| EventGroup::of(&log[*place]) == group));
+        if places.len() >= EVENTS_MAX {
+            log.remove(places[0]);
+        }
+        log.push_back(event);
     }
 
     /// Records and logs which hosts have died and which are alive again. Each group gets one event, because half of a
@@ -107,6 +148,24 @@ mod tests {
         assert_eq!((log.len(), log[0].number, log[0].at_ms), (EVENTS_MAX, 4, 5));
         assert_eq!(log[0].at, "1970-01-01T00:00:00.005Z");
         assert_eq!(log.back().unwrap().detail, (EVENTS_MAX + 2).to_string());
+    }
+
+    #[test]
+    fn only_changes_of_access_push_out_a_change_of_access() {
+        let mut events = EventLog::new(Arc::new(|| 0), Arc::default());
+        events.add(EventKind::RulesChanged, "first".to_owned());
+        for _ in 0..2 * EVENTS_MAX {
+            events.add(EventKind::KeyRotated, String::new());
+            events.add(EventKind::NetworkRemoved, String::new());
+            events.add_remote("b".parse().unwrap(), "root".to_owned(), String::new());
+        }
+        assert_eq!(events.log()[0].detail, "first");
+
+        for _ in 0..EVENTS_MAX {
+            events.add(EventKind::GuestAdded, String::new());
+        }
+        assert_ne!(events.log()[0].detail, "first");
+        assert_eq!(events.log().len(), 3 * EVENTS_MAX);
     }
 
     #[tokio::test(start_paused = true)]
