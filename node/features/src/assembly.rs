@@ -164,6 +164,7 @@ where
     let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
     let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
     diagnosis::start(&handle, &mut registry, &kernel);
+    diagnosis::history::start(&handle, &mut registry);
     let catalog = catalog::start(&handle, &mut registry, &config);
     let features = Features {
         guests: Guests::start(&handle, &mut registry, &config, members.clone()),

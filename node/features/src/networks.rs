@@ -15,6 +15,7 @@ use gossip::id::{IdOrName, NetworkId};
 use ipnet::Ipv4Net;
 use node_agent::{Handle, Registry, TICK, interval, lost_at_restart};
 use node_state::error::Error;
+use node_state::host::EventKind;
 use node_state::host::model::ItemId;
 
 pub use change::NetworkChange;
@@ -57,6 +58,8 @@ impl NetworkAdmin {
             if is_new {
                 // Other hosts may keep the network too, so this is no removal for the region.
                 self.handle.change(move |local| local.journal_mut().remove_network(id)).await?;
+                let what = format!("network {network} could not be saved, so its creation was undone");
+                self.handle.record(EventKind::NetworkRemoved, what).await;
             }
             return Err(error);
         }

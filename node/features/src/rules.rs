@@ -1,6 +1,7 @@
 //! Rules between apps: signs edits, fetches the other hosts' statements, and collects the denied traffic.
 
 mod denied;
+mod difference;
 mod fetch;
 mod findings;
 pub mod observed;
@@ -26,7 +27,6 @@ use node_state::host::policy::{
 };
 use node_state::host::{EventKind, HostState};
 use node_state::metrics::Samples;
-use node_state::text::count;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -215,9 +215,8 @@ fn accept(local: &mut HostState, signed: Signed, policy: Policy, trust: &Trust) 
     };
     let is_of_interest = |_: &&Arc<Policy>| local.facts.issues || local.journal.networks().contains(&network);
     if let Some(now) = local.journal.host.rules.policy(network).filter(is_new).filter(is_of_interest) {
-        let what =
-            format!("{} has {}, in mode {}", now.written(), count(now.rules().len(), "rule"), now.mode());
-        tracing::info!("{what}");
+        let before = before.unwrap_or_else(|| Arc::new(Policy::new(&now.region, &now.written())));
+        let what = difference::describe(&before, now);
         local.events.add(EventKind::RulesChanged, what);
     }
 }

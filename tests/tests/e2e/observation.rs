@@ -7,6 +7,7 @@ mod counters;
 pub mod doctor;
 mod explain;
 mod findings;
+mod history;
 mod map;
 mod map_nginx;
 mod offload;

@@ -8,6 +8,7 @@ use gossip::record::MemberState;
 use gossip::{Liveness, View};
 use node_agent::AgentState;
 use node_features::paths::report::PathDetail;
+use node_state::host::EventKind;
 use node_state::text::{count, size};
 
 use super::markup::{Tone, escape, prose, section};
@@ -162,10 +163,23 @@ fn hosts(state: &AgentState, paths: &HostPaths) -> String {
     )
 }
 
+/// The page has no authentication, so it does not tell of tokens or of ports outside of the private networks.
+fn is_public(kind: EventKind) -> bool {
+    !matches!(
+        kind,
+        EventKind::ForwardAdded
+            | EventKind::ForwardRemoved
+            | EventKind::InvitationCreated
+            | EventKind::InvitationWithdrawn
+            | EventKind::RemoteChange
+    )
+}
+
 fn events(state: &AgentState) -> String {
-    let items = state.events.iter().rev().take(EVENTS_MAX).map(|event| {
-        format!("<li><time datetime='{at}'>{at}</time> {}", prose(&event.detail), at = escape(&event.at))
-    });
+    let items =
+        state.events.iter().rev().filter(|event| is_public(event.kind)).take(EVENTS_MAX).map(|event| {
+            format!("<li><time datetime='{at}'>{at}</time> {}", prose(&event.detail), at = escape(&event.at))
+        });
     section(
         "events",
         "Events on this host",

@@ -7,15 +7,17 @@ use axum::Json;
 use axum::extract::State;
 use gossip::Limit;
 use gossip::id::{HostId, IdOrName, NetworkId};
+use node_agent::caller;
 use node_features::certificates::invitations::{self, InvitationList, InvitationRow, invitation_id};
 use node_features::certificates::{InvitationTerms, limits};
 use node_features::networks::NetworkChange;
 use node_features::region::address;
 use node_state::config::{GOSSIP_PORT, seed};
 use node_state::error::Error;
+use node_state::host::EventKind;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::model::INVITATION_LIFETIME_MAX;
-use node_state::text::schema;
+use node_state::text::{count, duration, schema, some_names};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -96,7 +98,14 @@ pub(crate) async fn withdraw(
     State(api): State<ApiState>,
     Path(InvitationPath { id }): Path<InvitationPath>,
 ) -> Result<Json<InvitationRow>, Rejection> {
-    Ok(Json(invitations::withdraw(&api.agent.handle, &id).await?))
+    // The task goes on if the caller leaves.
+    Ok(Json(caller::spawn(withdraw_and_record(api, id)).await.map_err(|_| Error::stopping())??))
+}
+
+async fn withdraw_and_record(api: ApiState, id: String) -> Result<InvitationRow, Error> {
+    let row = invitations::withdraw(&api.agent.handle, &id).await?;
+    api.agent.handle.record(EventKind::InvitationWithdrawn, format!("invitation {} withdrawn", row.id)).await;
+    Ok(row)
 }
 
 pub(crate) async fn invite(
@@ -133,6 +142,13 @@ pub(crate) async fn invite(
     alternatives.extend(address::of_other_family(&api.config));
     let invited =
         api.agent.issuer.invite(InvitationTerms { lifetime, uses, limit, ephemeral }, alternatives).await?;
+
+    let id = invitation_id(&invited.token.key().verifying_key());
+    let hosts = count(uses, if ephemeral { "ephemeral host" } else { "host" });
+    let reach = networks.as_ref().map_or("all networks".to_owned(), some_names);
+    let what = format!("invitation {id} admits {hosts} to {reach} within {}", duration(ttl_s));
+    api.agent.handle.record(EventKind::InvitationCreated, what).await;
+
     // A limited host could not create a network again that has ended with its last member.
     for network in networks.into_iter().flatten() {
         api.agent.networks.create(network, None, false, NetworkChange::default()).await?;
@@ -144,7 +160,7 @@ pub(crate) async fn invite(
     }
     Ok(Json(Invitation {
         token: invited.token.to_string(),
-        id: invitation_id(&invited.token.key().verifying_key()),
+        id,
         issuer: invited.token.issuer().clone(),
         expires: invited.expires,
         uses,

@@ -14,6 +14,7 @@ use node_features::members::{Propagation, listeners};
 use node_features::region::seeds_unreachable;
 use node_state::config::Config;
 use node_state::error::Error;
+use node_state::host::EventKind;
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::{Entry, Guest};
 use node_state::host::projection;
@@ -249,9 +250,14 @@ pub(crate) async fn attach(
 ) -> Result<Json<AttachResponse>, Rejection> {
     let started = Instant::now();
     let call = AttachRequest { network, container, options: request };
+    let forward = super::forwards::describe_foreground(&call);
     let attached = api.agent.members.clone().attach_cancellable(call).await;
     api.metrics.attached("api", started.elapsed(), attached.is_ok());
     let (entry, applied) = attached?;
+
+    if let Some(what) = forward {
+        api.agent.handle.record(EventKind::ForwardAdded, what).await;
+    }
     Ok(Json(response(&api.config, &api.state.borrow(), &entry, applied)))
 }
 

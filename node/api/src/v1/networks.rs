@@ -13,6 +13,7 @@ use node_features::networks::NetworkChange;
 use node_features::networks::records::is_ending;
 use node_features::networks::removal::remove_if_unused;
 use node_state::error::Error;
+use node_state::host::EventKind;
 use node_state::host::allocation;
 use node_state::host::allocation::networks::Networks;
 use node_state::host::policy::RuleMode;
@@ -316,6 +317,7 @@ pub(crate) async fn remove(
     let is_removed = api.state.borrow().journal.host.removals.networks.get(&id).is_some();
     if has_ended && !is_removed && api.runtime_networks.mirrored.borrow().contains(&id) {
         api.agent.handle.change(move |local| remove_if_unused(local, id)).await?;
+        api.agent.handle.record(EventKind::NetworkRemoved, format!("network {network} removed")).await;
     } else {
         api.agent.networks.remove(network).await?;
     }

@@ -9,9 +9,11 @@ use gossip::id::HostId;
 use gossip::trust::certificate::{HostCertificate, from_pem, to_pem};
 use gossip::trust::key::VerifyingKey;
 use gossip::trust::{Statements, Trust};
+use node_agent::caller;
 use node_features::certificates::holders::{awaiting_renewal, host_certificates, is_removed, keys};
 use node_features::certificates::statements::HostCertificates;
 use node_state::error::Error;
+use node_state::host::EventKind;
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -205,17 +207,54 @@ pub(crate) async fn add_statements(
     State(api): State<ApiState>,
     Body(SignedStatements(statements)): Body<SignedStatements>,
 ) -> Result<Json<RegionDetail>, Rejection> {
+    // The task goes on if the caller leaves.
+    caller::spawn(merge_and_record(api.clone(), statements)).await.map_err(|_| Error::stopping())??;
+    Ok(Json(detail(&api)))
+}
+
+async fn merge_and_record(api: ApiState, statements: Statements) -> Result<(), Error> {
+    let before = api.identity.trust.current();
     // The statements are written to disk before they are sent to other hosts.
     let trust = api.identity.trust.clone();
     let merged = tokio::task::spawn_blocking(move || trust.merge(&statements).map(|_| trust.save())).await;
+
+    let changes = trust_changes(&before, &api.identity.trust.current());
+    if !changes.is_empty() {
+        api.agent.handle.record(EventKind::TrustChanged, changes.join("; ")).await;
+    }
+
     merged
         .map_err(|error| Error::failed(error.to_string()))?
         .map_err(|error| Error::permission_denied(format!("the statements were rejected: {error}")))?
         .map_err(|error| {
             Error::failed(format!("the change is in force, but this host has not saved it: {error}"))
                 .hint("free up space in state_dir, or make it writable")
-        })?;
-    Ok(Json(detail(&api)))
+        })
+}
+
+fn trust_changes(before: &Trust, now: &Trust) -> Vec<String> {
+    let mut changes = Vec::new();
+    for (key, revocation) in now.revoked() {
+        if !before.revoked().contains_key(key) {
+            changes.push(format!("the key of host {} revoked", revocation.host));
+        }
+    }
+
+    let old = authority_names(before);
+    let new = authority_names(now);
+    if old != new {
+        changes.push(format!("authorities changed from {old} to {new}"));
+    }
+    changes
+}
+
+fn authority_names(trust: &Trust) -> String {
+    let mut names = Vec::new();
+    for authority in authorities(trust) {
+        let name = authority.host.map_or("CA".to_owned(), |host| format!("issuer {host}"));
+        names.push(if authority.retiring { format!("retiring {name}") } else { name });
+    }
+    format!("[{}]", names.join(", "))
 }
 
 /// A revocation that the responding agent has.

@@ -11,7 +11,7 @@ use node_state::host::allocation::allocator::AddressRequirement;
 use node_state::host::allocation::networks::setting_counter_bound;
 use node_state::host::allocation::{Attempt, Requirements};
 use node_state::host::model::{Entry, Journal};
-use node_state::host::{HostState, limit};
+use node_state::host::{EventKind, HostState, limit};
 
 use super::allocate::{Blocked, Round, allocate};
 use super::capacity;
@@ -61,12 +61,25 @@ pub(super) fn create_network(
             .into());
     }
 
+    report_creation(local, &written, &record);
     if has_removal(&local.view, &local.journal, network) {
         local.journal_mut().announce_removals().networks.undo(network);
     }
     local.journal_mut().host.inherited.remove(&network);
     local.journal_mut().create_network(network, record.clone());
     Ok(record)
+}
+
+fn report_creation(local: &mut HostState, written: &IdOrName<NetworkId>, record: &NetworkRecord) {
+    let network = written.id(&local.here.region);
+    if !local.journal.has_created(network) {
+        let internal = if record.is_internal() { ", internal" } else { "" };
+        let ipv6 = if record.ipv6 { ", with IPv6" } else { "" };
+        let what = format!("network {written} created: {}{internal}{ipv6}", record.subnet);
+        local.events.add(EventKind::NetworkCreated, what);
+    } else if let Some(before) = local.resources.ledger.networks.get(network) {
+        local.report_settings(network, &before, record);
+    }
 }
 
 fn has_removal(view: &View, journal: &Journal, network: NetworkId) -> bool {
@@ -138,6 +151,7 @@ pub(super) fn update_network(
         return Err(Error::permission_denied(message).hint("run the command on a host without a limit"));
     }
 
+    let before = record.clone();
     let record = change.apply_names(record, counter)?;
     let mut record = with_forwarding(local, network, record, change.forward);
     if let Some(observe) = change.requests.filter(|observe| *observe != record.observes_requests()) {
@@ -150,6 +164,7 @@ pub(super) fn update_network(
     if let Some(internal) = change.internal.filter(|internal| *internal != record.is_internal()) {
         record.internal = Some(Toggle { counter, disabled: !internal });
     }
+    local.report_settings(network, &before, &record);
     replace_network_record(local, network, &record);
     keep_settings(local, network, record);
     Ok(())

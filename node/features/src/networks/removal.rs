@@ -9,12 +9,12 @@ use gossip::record::MemberState;
 use node_agent::{Handle, HostRequest, lost_at_restart, wait_for_change};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
-use node_state::host::{HostState, limit};
+use node_state::host::{EventKind, HostState, limit};
 use node_state::text::some_names;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::records::{is_wanted, not_found};
+use super::records::{is_ending, is_wanted, not_found};
 use super::usage::{check_empty, check_unused_here};
 
 /// How long a removal waits for another keeper.
@@ -62,6 +62,13 @@ async fn ask_keeper(handle: &Handle, keeper: &HostId, request: &DropNetwork) -> 
             handle
                 .change(move |local| local.journal_mut().announce_removals().networks.undo(network))
                 .await?;
+            let written = handle.snapshot().networks.written(network);
+            handle
+                .record(
+                    EventKind::NetworkChanged,
+                    format!("{written}: host {keeper} has refused its removal"),
+                )
+                .await;
             return Err(
                 Error::conflict(format!("host {keeper} refuses: {reason}")).hint("run the command there")
             );
@@ -108,12 +115,21 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
             .hint("run the command there; if that host is gone for good, first run `warren hosts rm`"));
     }
 
+    if !is_ending(&local.view, &local.journal, network, &record) {
+        report_removal(local, network);
+    }
+
     // The network disappears when its keepers have dropped it, and its last addresses have cooled down.
     if creators.is_empty() {
         local.journal_mut().announce_removals().networks.add(network, record.counter);
     }
     local.journal_mut().remove_network(network);
     Ok(Some(record.counter))
+}
+
+fn report_removal(local: &mut HostState, network: NetworkId) {
+    let written = local.resources.ledger.networks.written(network);
+    local.events.add(EventKind::NetworkRemoved, format!("network {written} removed"));
 }
 
 /// Takes a network out of the runtimes of all hosts, unless somebody has created it or it has members.
@@ -128,6 +144,9 @@ pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
         return;
     }
 
+    if record.is_some() {
+        report_removal(local, network);
+    }
     if has_only_settings {
         local.journal_mut().stop_keeping(network);
     }

@@ -25,6 +25,21 @@ pub struct Conflicts {
     without_ordinal: BTreeSet<MemberId>,
 }
 
+fn settings(record: &NetworkRecord) -> BTreeMap<&'static str, String> {
+    let domains = Vec::from_iter(record.domains().map(ToString::to_string));
+    BTreeMap::from([
+        ("balance", on_or_off(record.balances())),
+        ("domains", if domains.is_empty() { "none".to_owned() } else { domains.join(",") }),
+        ("ifname-prefix", record.ifname_prefix().to_owned()),
+        ("internal", on_or_off(record.is_internal())),
+        ("ipv6", on_or_off(record.ipv6)),
+    ])
+}
+
+fn on_or_off(is_on: bool) -> String {
+    if is_on { "on" } else { "off" }.to_owned()
+}
+
 impl HostState {
     /// Applies the winning network record to members and created networks. Returns whether anything changed.
     pub(super) fn apply_network_changes(&mut self, changed: &ChangedNetworks) -> bool {
@@ -93,13 +108,29 @@ impl HostState {
         if new.forwards() != old.forwards() {
             self.report_forwarding(network, new.forwards());
         }
+        self.report_settings(network, old, new);
+    }
+
+    /// Records how those settings of a network have changed that have no kind of event of their own.
+    pub fn report_settings(&mut self, network: NetworkId, old: &NetworkRecord, new: &NetworkRecord) {
+        let before = settings(old);
+        let mut changes = Vec::new();
+        for (name, value) in settings(new) {
+            if value != before[name] {
+                changes.push(format!("{name} changed from {} to {value}", before[name]));
+            }
+        }
+
+        if !changes.is_empty() {
+            let written = IdOrName::new(network, new.name.clone());
+            self.events.add(EventKind::NetworkChanged, format!("{written}: {}", changes.join("; ")));
+        }
     }
 
     /// Logs that the observation of a network's HTTP requests has changed.
     pub fn report_requests(&mut self, network: NetworkId, observe: bool) {
         let what = if observe { "observed" } else { "not observed" };
         let network = self.resources.ledger.networks.written(network);
-        tracing::info!(%network, observe, "request observation changed");
         self.events.add(EventKind::RequestsChanged, format!("{network}: HTTP requests are {what}"));
     }
 
@@ -107,7 +138,6 @@ impl HostState {
     pub fn report_forwarding(&mut self, network: NetworkId, forward: bool) {
         let what = if forward { "forwarded" } else { "not forwarded" };
         let network = self.resources.ledger.networks.written(network);
-        tracing::info!(%network, forward, "DNS forwarding changed");
         self.events
             .add(EventKind::ForwardingChanged, format!("{network}: queries for public DNS names are {what}"));
     }
