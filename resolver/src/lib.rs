@@ -8,11 +8,13 @@
 //! The *socket* identifies the container, never the source address: a container cannot resolve the names of another
 //! container's networks.
 //!
-//! This crate does not read gossip, change the kernel, cache upstream replies or log queried names.
+//! This crate does not read gossip, change the kernel, cache upstream replies or log queried names. It remembers only
+//! the private ones that fail, in [`FailedLookups`].
 
 mod answer;
 mod counters;
 mod docker;
+mod failed_lookups;
 mod forwarder;
 mod host_names;
 mod message;
@@ -31,6 +33,7 @@ mod zone;
 pub use answer::{DropReason, Outcome, answer};
 pub use counters::{Counters, Histogram, MetricLabel};
 pub use docker::DockerResolver;
+pub use failed_lookups::FailedLookups;
 pub use forwarder::Forwarder;
 pub use host_names::{HostNames, watch_host_names};
 pub use message::Transport;

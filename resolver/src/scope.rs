@@ -1,7 +1,9 @@
 //! The names that one container can resolve.
 
-use crate::message::HEADER_BYTES;
+use crate::failed_lookups::FailedLookups;
 use crate::message::name::{QuestionName, Suffix, push_label};
+use crate::message::question::Question;
+use crate::message::{HEADER_BYTES, rtype};
 use crate::namespace::in_namespace;
 use crate::stable::{StableZone, after_any};
 use crate::zone::reverse::ReverseLookup;
@@ -9,6 +11,7 @@ use crate::zone::{NameRecords, Zone, ZoneError, dotted_key, parse_suffix, projec
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// First label of the name server's name. The scope's suffix follows.
 pub(crate) const NAME_SERVER_LABEL: &[u8] = b"\x02ns";
@@ -44,6 +47,7 @@ pub struct Scope {
     stable: BTreeMap<String, Arc<StableZone>>,
     /// The container's own short names.
     own: BTreeSet<Vec<u8>>,
+    failed_lookups: Option<Arc<FailedLookups>>,
 }
 
 impl Scope {
@@ -72,6 +76,7 @@ impl Scope {
             hidden: BTreeSet::new(),
             stable: BTreeMap::new(),
             own: BTreeSet::new(),
+            failed_lookups: None,
         };
         for zone in scope.zones() {
             let inside = QuestionName::parse(zone.suffix().wire())
@@ -124,6 +129,39 @@ impl Scope {
     #[must_use]
     pub fn for_guest<'d>(self, domains: impl IntoIterator<Item = &'d str>) -> Scope {
         Scope { guest_domains: Some(domains.into_iter().filter_map(Suffix::parse).collect()), ..self }
+    }
+
+    /// Sets where the container's failed lookups are noted.
+    #[must_use]
+    pub fn noting(self, failed_lookups: Arc<FailedLookups>) -> Scope {
+        Scope { failed_lookups: Some(failed_lookups), ..self }
+    }
+
+    /// Notes how a query has ended.
+    pub(crate) fn note_lookup(&self, query: &[u8], has_answers: bool, now: Instant) {
+        let Some(failed) = &self.failed_lookups else { return };
+        if has_answers && !failed.has_names() {
+            return;
+        }
+
+        let Some(question) = Question::parse(query) else { return };
+        if has_answers {
+            failed.resolve(question.name.wire());
+        } else if question.rtype == rtype::A
+            && let Some(stem) = self.private_stem(&question.name)
+        {
+            failed.add(stem, question.name.wire(), now);
+        }
+    }
+
+    /// A short name, or the labels before the domain of one of the container's networks. None for any other name.
+    fn private_stem<'n>(&self, name: &'n QuestionName) -> Option<&'n [u8]> {
+        let stem = self.zones().iter().find_map(|zone| {
+            name.single_label()
+                .or_else(|| name.strip(zone.suffix()))
+                .or_else(|| name.strip(&zone.name()?.suffix))
+        });
+        stem.filter(|stem| !stem.is_empty() && *stem != LOCALHOST_LABEL)
     }
 
     pub(crate) fn guest_domains(&self) -> Option<&[Suffix]> {

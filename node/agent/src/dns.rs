@@ -2,6 +2,7 @@
 
 mod fd_store;
 mod findings;
+mod missing_names;
 mod name_servers;
 mod namespaces;
 mod redirect;
@@ -34,6 +35,8 @@ use tokio::time::Instant;
 
 pub use self::fd_store::FdStore;
 pub use self::findings::busy_networks;
+use self::missing_names::AskingApp;
+pub use self::missing_names::MissingNames;
 use self::name_servers::ServerOrder;
 pub use self::namespaces::NamespaceNames;
 use self::redirect::Redirect;
@@ -102,6 +105,7 @@ pub struct DnsService {
     hidden: HiddenNames,
     namespaces: NamespaceNames,
     reachable: ReachableNames,
+    missing: MissingNames,
 
     /// The containers being served, by namespace cookie.
     containers: BTreeMap<u64, ServedContainer>,
@@ -140,6 +144,7 @@ struct Visible {
     /// Short names that do not resolve to other projects' members.
     hidden: BTreeSet<Name>,
     stable: StableScope,
+    asking: Option<AskingApp>,
 }
 
 impl Visible {
@@ -153,6 +158,7 @@ impl Visible {
             namespace_names: BTreeSet::new(),
             hidden: BTreeSet::new(),
             stable: StableScope::default(),
+            asking: AskingApp::of(entry),
         };
         visible.add(entry, dns);
         visible
@@ -204,6 +210,7 @@ impl DnsService {
             hidden: HiddenNames::default(),
             namespaces: NamespaceNames::default(),
             reachable: ReachableNames::default(),
+            missing: MissingNames::default(),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
             open_namespaces: None,
@@ -222,6 +229,11 @@ impl DnsService {
     /// The names in the namespaces of this host's pods and allocations.
     pub fn namespaces(&self) -> NamespaceNames {
         self.namespaces.clone()
+    }
+
+    /// The lookups that keep failing.
+    pub fn missing_names(&self) -> MissingNames {
+        self.missing.clone()
     }
 
     /// What all listeners share.
@@ -468,6 +480,9 @@ impl DnsService {
         let all = self.zones.current();
         let zones = visible.networks.iter().filter_map(|network| all.get(network)).cloned().collect();
         let mut scope = visible.stable.apply(scope(&self.dns, zones, self.is_synced, visible.forward));
+        if let Some(app) = &visible.asking {
+            scope = scope.noting(self.missing.of(app));
+        }
         if let Some(domains) = &visible.guest_domains {
             scope = scope.for_guest(domains.iter().map(String::as_str));
         }

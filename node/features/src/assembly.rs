@@ -147,6 +147,7 @@ where
         region::expel(&mut local, &revocation);
     }
     let listeners = dns.context();
+    let missing_names = dns.missing_names();
     let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));
 
     let mut registry = Registry::default();
@@ -154,6 +155,7 @@ where
     registry.findings.add(move |state, _| core_findings(&core, state, &state_dir));
     // Warnings are listed in the order of their sources, and these are the ones that users feel.
     let failures = traffic::FailureWatch::start(&handle, &mut registry);
+    diagnosis::missing_names::start(&handle, &mut registry, missing_names);
     registry.findings.add(move |state, _| busy_networks(&listeners, &state.networks));
     if let Some(certificates) = &certificates {
         clocks::start(&handle, &mut registry, transport.counters());

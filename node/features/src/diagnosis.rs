@@ -3,6 +3,7 @@
 mod answers;
 pub mod explain;
 pub(crate) mod history;
+pub(crate) mod missing_names;
 
 pub(crate) use answers::start;
 pub use answers::{ListDrift, ListFindings};

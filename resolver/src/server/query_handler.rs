@@ -165,6 +165,20 @@ impl QueryHandler {
         transport: Transport,
         out: &mut Vec<u8>,
     ) -> Action {
+        let action = self.choose_action(batch, query, transport, out);
+        if matches!(action, Action::Send) {
+            batch.scope.note_lookup(query, has_answers(out), batch.began);
+        }
+        action
+    }
+
+    fn choose_action(
+        &mut self,
+        batch: &QueryBatch,
+        query: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) -> Action {
         let outcome = contain_panic(|| self.answer(query, &batch.scope, transport, out));
         match outcome.unwrap_or(Outcome::Drop(DropReason::Panic)) {
             Outcome::Reply { rcode, zone } => {
@@ -248,8 +262,10 @@ impl QueryHandler {
     }
 
     fn forwarded(&mut self, query: &[u8], transport: Transport, permits: Permits) -> ForwardedQuery {
+        let scope = Arc::clone(&self.scopes.borrow());
         ForwardedQuery {
             query: query.to_vec(),
+            scope,
             tenant: self.tenant.clone(),
             short_name: None,
             reply: self.pending_reply(query),
@@ -285,6 +301,7 @@ struct ShortNameReply {
 /// A query that is waiting for an upstream.
 pub(super) struct ForwardedQuery {
     query: Vec<u8>,
+    scope: Arc<Scope>,
     tenant: Tenant,
     short_name: Option<ShortNameReply>,
     reply: Arc<PendingReply>,
@@ -309,6 +326,7 @@ impl ForwardedQuery {
         if let Some(ShortNameReply { docker, reply, counters }) = self.short_name
             && !docker.has_name(&self.query, &self.tenant).await
         {
+            self.scope.note_lookup(&self.query, has_answers(&reply), self.started);
             counters.count(self.transport, rcode(&reply));
             self.counters.count_durations(self.started.elapsed(), 1);
             return ForwardedReply { reply, counters: self.counters, _permits: self.permits };
@@ -329,6 +347,7 @@ impl ForwardedQuery {
                 (ForwardOutcome::Failed, reply)
             }
         };
+        self.scope.note_lookup(&self.query, has_answers(&reply), self.started);
         self.counters.count_forwarded(outcome);
         self.network_counters.count(self.transport, rcode(&reply));
         self.counters.count_durations(self.started.elapsed(), 1);

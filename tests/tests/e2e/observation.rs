@@ -12,4 +12,5 @@ mod map;
 mod map_nginx;
 mod offload;
 mod page;
+mod shortages;
 mod top;

@@ -132,6 +132,8 @@ pub enum EventKind {
     TrustChanged,
     /// An operator changed something on another host. Only issuers are told.
     RemoteChange,
+    /// An app on this host keeps looking up a private name that has no address.
+    NameMissing,
 }
 
 impl Event {
