@@ -5,6 +5,7 @@ pub(crate) mod allocate;
 mod capacity;
 mod change;
 mod findings;
+mod fullness;
 mod heirs;
 pub mod records;
 pub mod removal;

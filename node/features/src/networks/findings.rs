@@ -5,8 +5,8 @@ use node_state::finding::{Finding, Impact};
 use node_state::host::allocation::Ledger;
 use node_state::text::count;
 
-use super::capacity;
 use super::subnets::hidden_routes;
+use super::{capacity, fullness};
 
 pub(super) fn all(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
     let mut findings = overlapping_networks(state);
@@ -23,6 +23,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
         findings.push(Finding::problem("address-conflict", Impact::Passing, &state.here.region, what, fix));
     }
     findings.extend(capacity::finding(&state.journal, &state.here.host));
+    findings.extend(fullness::findings(state, ledger));
     findings.extend(hidden_routes(&ledger.networks, &state.host.routes));
     findings
 }

@@ -72,20 +72,30 @@ pub fn new_subnet(
     }
     // Start the search at a hash of the network id. Hosts that choose concurrently then pick the same subnet for the
     // same network, and usually different subnets for different networks.
-    free_subnet(networks, occupied.chain([DEFAULT_SUBNET.into()]), vni_candidate(id, 0) as usize)
-        .unwrap_or(DEFAULT_SUBNET)
+    free_subnet(
+        networks,
+        occupied.chain([DEFAULT_SUBNET.into()]),
+        vni_candidate(id, 0) as usize,
+        DEFAULT_SUBNET.prefix_len(),
+    )
+    .unwrap_or(DEFAULT_SUBNET)
 }
 
-/// A subnet of the default size that overlaps nothing in `occupied` and no network of the region. The search begins at
+/// A subnet with this prefix length that overlaps nothing in `occupied` and no network of the region. The search begins at
 /// candidate number `start` and wraps around.
-fn free_subnet(networks: &Networks, occupied: impl Iterator<Item = IpNet>, start: usize) -> Option<Ipv4Net> {
+pub(super) fn free_subnet(
+    networks: &Networks,
+    occupied: impl Iterator<Item = IpNet>,
+    start: usize,
+    prefix_len: u8,
+) -> Option<Ipv4Net> {
     let of_networks = networks.subnets().map(|(_, subnet)| subnet.into());
     let nets = occupied.chain([POD_RANGE.into()]).chain(of_networks);
     // Sorted and disjoint, so that thousands of networks need no pairwise comparison.
     let taken = IpNet::aggregate(&nets.collect());
 
     RANGES.iter().find_map(|range| {
-        let candidates: Vec<Ipv4Net> = range.subnets(DEFAULT_SUBNET.prefix_len()).ok()?.collect();
+        let candidates: Vec<Ipv4Net> = range.subnets(prefix_len).ok()?.collect();
         let in_order = candidates.iter().cycle().skip(start % candidates.len()).take(candidates.len());
         in_order.copied().find(|candidate| !is_taken(&taken, IpNet::V4(*candidate)))
     })
@@ -142,7 +152,7 @@ impl SubnetCheck<'_> {
     /// The first subnet that the container could use.
     fn free(&self) -> Option<Ipv4Net> {
         let members = self.members.iter().map(|(_, subnet)| IpNet::V4(*subnet));
-        free_subnet(self.networks, self.nets().chain(members), 0)
+        free_subnet(self.networks, self.nets().chain(members), 0, DEFAULT_SUBNET.prefix_len())
     }
 
     fn nets(&self) -> impl Iterator<Item = IpNet> {

@@ -119,7 +119,7 @@ impl From<AllocationError> for Error {
             ),
             AllocationError::Full { .. } => (
                 ErrorKind::Conflict,
-                "detach members, or use another network; a full network reuses released addresses immediately",
+                "detach members, or enlarge the network as `warren status` on their hosts says; a full network reuses released addresses immediately",
             ),
             AllocationError::Unreachable { .. } | AllocationError::NotReady { .. } => {
                 (ErrorKind::Unavailable, "try again; `warren hosts` shows which hosts respond")
