@@ -123,6 +123,11 @@ impl Rules {
         saved.map(|()| confirmations).map_err(lost_at_restart)
     }
 
+    /// The policy that [`edit`](Self::edit) would sign.
+    pub async fn preview(&self, network: IdOrName<NetworkId>, edit: PolicyEdit) -> Result<Policy, Error> {
+        self.handle.change(move |local| edited(local, &network, &edit, 0).map(|(policy, _)| policy)).await?
+    }
+
     /// Fails if this host could not set the mode of a network, which need not exist yet. Waits for the host to join.
     pub async fn check_mode(&self, network: IdOrName<NetworkId>, mode: RuleMode) -> Result<(), Error> {
         self.signing_key()?;

@@ -1,17 +1,16 @@
 //! `warren allow` and `warren rules`.
 
+mod apply;
 mod input;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use gossip::id::{IdOrName, NetworkId};
 use node_api::client::Client;
 use node_api::{ChangedRules, NetworkRow, RuleList, RulesRequest};
-use node_features::rules::observed::{self, Suggestion, Suggestions};
+use node_features::rules::observed::{Suggestion, Suggestions};
 use node_features::rules::range_offers::RangeOffer;
-use node_features::traffic::TrafficMap;
 use node_state::error::{Error, ErrorKind};
 use node_state::host::policy::{AllowRule, RuleMode};
 use node_state::text::{count, duration};
@@ -61,14 +60,8 @@ enum RulesCommand {
     Ls,
     /// Withdraw a rule, and cut the connections that only it allows
     Rm(RuleArgs),
-    /// Replace all rules of a network with those in a file
-    Apply {
-        /// One rule on each line, such as `web db:5432`; # starts a comment; - reads standard input
-        file: PathBuf,
-        /// Do not ask before cutting traffic that is in the map
-        #[arg(long, short)]
-        yes: bool,
-    },
+    /// Replace all rules of a network with those in a file, and show the difference
+    Apply(apply::ApplyArgs),
     /// Print the existing rules, and those that the observed traffic needs, as a file for `apply`
     Suggest,
 }
@@ -107,42 +100,9 @@ pub fn run(client: &Client, args: &RulesArgs, out: &Output) -> Result<ExitCode, 
         None | Some(RulesCommand::Ls) => return list(client, args.network.network.as_ref(), out),
         Some(RulesCommand::Suggest) => return suggest(client, &args.network.resolve(client)?, out),
         Some(RulesCommand::Rm(rule)) => RulesRequest { withdraw: rule.parse()?, ..RulesRequest::default() },
-        Some(RulesCommand::Apply { file, yes }) => {
-            let input::RulesFile { rules: allow, network: source } = input::read(file)?;
-            let network = args.network.resolve(client)?;
-            let before: RuleList = client.get(&path(&network))?;
-            let own = [before.network.into(), IdOrName::new(before.network, before.network_name.clone())];
-            if let Some(source) = source.filter(|source| !own.contains(source)) {
-                note(&format!("{} was written for the network {source}, not for {network}", file.display()));
-            }
-            if !yes {
-                confirm_cuts(client, &network, &before, &allow)?;
-            }
-            RulesRequest { allow, replace: true, ..RulesRequest::default() }
-        }
+        Some(RulesCommand::Apply(options)) => return apply::run(client, &args.network, options, out),
     };
     Ok(report(&change(client, &args.network.resolve(client)?, &request)?, out))
-}
-
-/// Asks before these rules replace enforced ones that are in use: a typo in a name is a valid rule.
-fn confirm_cuts(
-    client: &Client,
-    network: &IdOrName<NetworkId>,
-    before: &RuleList,
-    rules: &BTreeSet<AllowRule>,
-) -> Result<(), Error> {
-    if before.mode != RuleMode::Enforce || before.rules.is_subset(rules) {
-        return Ok(());
-    }
-    let maps: Vec<TrafficMap> = client.get("/v1/map")?;
-    let map = maps.iter().find(|map| map.network == before.network);
-    let cut = map.map(|map| observed::cut(map, [&before.rules, rules])).unwrap_or_default();
-    cut.iter().for_each(|traffic| note(&format!("no rule in the file allows {traffic}, which is in use")));
-    let what = format!("applying the file would cut traffic in {network}");
-    if cut.is_empty() || output::ask(&what) {
-        return Ok(());
-    }
-    Err(Error::conflict(what).hint("correct the file, or add --yes"))
 }
 
 /// Unless `is_confirmed`, asks whether a new mode may cut observed traffic.
@@ -225,6 +185,11 @@ pub fn summary(ChangedRules { list, confirmed, .. }: &ChangedRules) -> Vec<Strin
 fn report(changed: &ChangedRules, out: &Output) -> ExitCode {
     let network = IdOrName::new(changed.list.network, changed.list.network_name.clone()).to_string();
     out.one(changed, &network, || summary(changed));
+    conclude(changed, &network)
+}
+
+/// Says if the rules have no effect yet, and returns the exit code.
+fn conclude(changed: &ChangedRules, network: &str) -> ExitCode {
     if changed.list.mode == RuleMode::Off {
         note(&format!("all traffic passes until `warren network update {network} --rules enforce`"));
     }

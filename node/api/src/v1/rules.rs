@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::extract::State;
 use gossip::id::{IdOrName, Name, NetworkId};
-use node_agent::AgentState;
+use node_agent::{AgentState, Confirmations};
 use node_features::rules::check_hosts_enforce;
 use node_features::rules::observed::{self, Suggestions};
 use node_features::traffic::Gap;
@@ -56,6 +56,9 @@ pub struct RulesRequest {
     pub withdraw: BTreeSet<AllowRule>,
     /// Withdraw all rules that are not in `allow`.
     pub replace: bool,
+    /// Only check the change, and return the rules that it would leave.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// The result of a change to a network's rules.
@@ -119,11 +122,16 @@ pub(crate) async fn change(
     if request.mode == Some(RuleMode::Enforce) {
         check_hosts_enforce(&state, &network)?;
     }
-    let RulesRequest { mode, allow, withdraw, replace: replaces } = request;
+    let RulesRequest { mode, allow, withdraw, replace: replaces, dry_run } = request;
     let warnings =
         observed::unknown_apps(&allow, &observed::apps_of(&state.view, before.network), before.network);
-    let confirmed =
-        api.agent.rules.edit(network, PolicyEdit { mode, replaces, allow, withdraw }, key).await?.into();
+    let edit = PolicyEdit { mode, replaces, allow, withdraw };
+    if dry_run {
+        let list = RuleList::of(&api.agent.rules.preview(network, edit).await?);
+        return Ok(Json(ChangedRules { list, confirmed: Confirmations::new().into(), warnings }));
+    }
+
+    let confirmed = api.agent.rules.edit(network, edit, key).await?.into();
     Ok(Json(ChangedRules {
         list: RuleList::of(&policy(&api.state.borrow(), &path.network)?),
         confirmed,

@@ -14,7 +14,7 @@ use crate::setup::delivery;
 use crate::setup::init::systemd;
 
 /// The parts of the API that the report quotes.
-const ROUTES: [&str; 7] = ["status", "hosts", "networks", "members", "region", "findings", "events"];
+const ROUTES: [&str; 8] = ["status", "hosts", "networks", "rules", "members", "region", "findings", "events"];
 
 pub(super) fn write(
     path: &Path,

@@ -95,3 +95,38 @@ fn high_ports_that_are_allowed_and_reused_are_fixed_ports() {
 
     warren(a, "network update shop --rules enforce").ok();
 }
+
+#[test]
+fn a_file_shows_its_difference_and_goes_to_no_guessed_network_but_its_own() {
+    let lab = Lab::new("slips-apply");
+    let [a] = &region(&lab, ["a"], "--rules enforce");
+    let [web, db] = ["web", "db"].map(|app| App::start(a, app, app, ""));
+    let dir = a.dir().display();
+    warren(a, "network create staging").ok();
+    apply(a, "web db:3000\n").ok();
+    web.ask(&db).unwrap();
+    tests::checks::map::edge(a, "shop", ["web", "db"], |edge| edge.connections == 1);
+
+    a.shell(&format!(
+        "cd {dir}; echo 'wbe db:*' | tee staging.rules > new.rules; warren rules > staging.copy"
+    ))
+    .ok();
+    for file in ["staging.rules", "staging.copy"] {
+        warren(a, &format!("rules apply --yes {dir}/{file}")).refused(2, &["--network staging"]);
+    }
+    a.shell("warren rules --network staging | warren rules apply --yes -").refused(2, &["--network staging"]);
+
+    let dry = warren(a, &format!("rules apply --dry-run {dir}/new.rules"));
+    assert_eq!(dry.ok().stdout, "shop would have 1 rule; nothing was changed\n- web db:3000\n+ wbe db:*\n");
+    assert!(dry.stderr.contains("which is in use") && dry.stderr.contains("wbe"), "{dry:?}");
+    assert_eq!(warren(a, "rules -o name").stdout, "web db:3000\n");
+
+    let applied = warren(a, &format!("rules apply --yes {dir}/new.rules"));
+    assert!(applied.ok().stdout.ends_with("\n- web db:3000\n+ wbe db:*\n"), "{applied:?}");
+    let back = warren(a, &format!("rules apply {dir}/shop.rules -o json")).json();
+    assert_eq!([&back["added"][0], &back["removed"][0]], ["web db:3000", "wbe db:*"]);
+
+    warren(a, &format!("doctor --config {} --report {dir}/report.json", a.write_config().display()));
+    let report = a.shell(&format!("cat {dir}/report.json")).json();
+    assert_eq!(report["rules"][0]["rules"][0], "web db:3000");
+}
