@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use gossip::id::{IdOrName, NetworkId};
 use node_api::client::Client;
 use node_api::client::http::segment;
 use node_features::diagnosis::explain::{Explanation, PathEnd, Step, StepKind, StepState};
@@ -20,11 +21,15 @@ pub struct ExplainArgs {
     from: String,
     /// The container to reach, optionally with a port, such as db:5432
     to: String,
+    /// Look for both only in this network [default: any that they share]
+    #[arg(long)]
+    network: Option<IdOrName<NetworkId>>,
 }
 
 pub fn run(client: &Client, args: &ExplainArgs, out: &Output) -> Result<ExitCode, Error> {
     let (from, to) = (segment(&args.from), segment(&args.to));
-    let explanation: Explanation = client.get(&format!("/v1/explain?from={from}&to={to}"))?;
+    let network = args.network.as_ref().map(|network| format!("&network={network}")).unwrap_or_default();
+    let explanation: Explanation = client.get(&format!("/v1/explain?from={from}&to={to}{network}"))?;
     let name = explanation.failed_step.map_or("ok".to_owned(), |kind| kind.to_string());
     out.one(&explanation, &name, || text(&explanation));
     Ok(if explanation.ok { ExitCode::SUCCESS } else { ExitCode::from(7) })

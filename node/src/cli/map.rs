@@ -30,6 +30,9 @@ const PORTS_SHOWN: usize = 3;
 pub struct MapArgs {
     /// The private network, by name or id [default: all]
     network: Option<IdOrName<NetworkId>>,
+    /// The same as NETWORK
+    #[arg(long = "network", value_name = "NETWORK", conflicts_with = "network")]
+    option: Option<IdOrName<NetworkId>>,
     /// Keep updating the map
     #[arg(short, long)]
     follow: bool,
@@ -45,6 +48,9 @@ pub struct RequestsArgs {
     /// The app that serves the requests
     #[arg(value_name = "[NETWORK/]APP", value_parser = parse_app)]
     app: (Option<IdOrName<NetworkId>>, IdOrName<AppId>),
+    /// The app's network, by name or id
+    #[arg(long)]
+    network: Option<IdOrName<NetworkId>>,
     /// Keep printing new requests
     #[arg(short, long)]
     follow: bool,
@@ -58,7 +64,8 @@ fn parse_app(text: &str) -> anyhow::Result<(Option<IdOrName<NetworkId>>, IdOrNam
 }
 
 pub fn map(client: &Client, args: &MapArgs, out: &Output) -> Result<ExitCode, Error> {
-    let query = args.network.as_ref().map(|network| format!("?network={network}")).unwrap_or_default();
+    let network = args.network.as_ref().or(args.option.as_ref());
+    let query = network.map(|network| format!("?network={network}")).unwrap_or_default();
     let redraws = args.follow && out.is_for_people() && io::stdout().is_terminal();
     loop {
         let maps: Vec<TrafficMap> = client.get(&format!("/v1/map{query}"))?;
@@ -157,7 +164,14 @@ fn or_dash(value: Option<impl ToString>) -> String {
 
 pub fn requests(client: &Client, args: &RequestsArgs, out: &Output) -> Result<ExitCode, Error> {
     let (network, app) = &args.app;
-    let mut query = network.as_ref().map(|network| format!("&network={network}")).unwrap_or_default();
+    if network.is_some() && args.network.is_some() && *network != args.network {
+        return Err(
+            Error::invalid("NETWORK/APP and --network name different networks").hint("leave out one of them")
+        );
+    }
+
+    let network = network.as_ref().or(args.network.as_ref());
+    let mut query = network.map(|network| format!("&network={network}")).unwrap_or_default();
     let mut gaps = Vec::new();
     loop {
         let log: RequestLog = client.get(&format!("/v1/requests?app={app}{query}"))?;

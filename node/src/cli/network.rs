@@ -35,8 +35,8 @@ enum NetworkCommand {
                       containers can join several of them. A network created by id gets 10.240.0.0/22."
     )]
     Create {
-        /// The private network, by name or id
-        network: IdOrName<NetworkId>,
+        #[command(flatten)]
+        network: NamedNetwork,
         /// IPv4 subnet, /16 to /29 [default: unchanged, or a free /22 for a new network]
         #[arg(long, value_parser = allocation::parse_subnet)]
         subnet: Option<Ipv4Net>,
@@ -68,14 +68,14 @@ enum NetworkCommand {
     },
     /// Show the details of a network
     Inspect {
-        /// The private network, by name or id
-        network: IdOrName<NetworkId>,
+        #[command(flatten)]
+        network: NamedNetwork,
     },
     /// Update a network on all of its hosts; it then stays until it is removed
     #[command(visible_alias = "set", group = clap::ArgGroup::new("settings").required(true).multiple(true))]
     Update {
-        /// The private network, by name or id
-        network: IdOrName<NetworkId>,
+        #[command(flatten)]
+        network: NamedNetwork,
         /// Whether its containers can resolve public names
         #[arg(long, group = "settings")]
         forward: Option<Switch>,
@@ -107,9 +107,25 @@ enum NetworkCommand {
     },
     /// Remove a network without members, whichever hosts have created it
     Rm {
-        /// The private network, by name or id
-        network: IdOrName<NetworkId>,
+        #[command(flatten)]
+        network: NamedNetwork,
     },
+}
+
+#[derive(Debug, clap::Args)]
+struct NamedNetwork {
+    /// The private network, by name or id
+    #[arg(required_unless_present = "option")]
+    network: Option<IdOrName<NetworkId>>,
+    /// The same as NETWORK
+    #[arg(long = "network", value_name = "NETWORK", conflicts_with = "network")]
+    option: Option<IdOrName<NetworkId>>,
+}
+
+impl NamedNetwork {
+    fn get(&self) -> &IdOrName<NetworkId> {
+        self.network.as_ref().or(self.option.as_ref()).expect("clap requires one of them")
+    }
 }
 
 /// On or off.
@@ -144,10 +160,10 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
                 add_domains: domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
             };
-            return create(client, network, &request, *rules, *yes, out);
+            return create(client, network.get(), &request, *rules, *yes, out);
         }
         Some(NetworkCommand::Inspect { network }) => {
-            return Ok(show(&client.get(&path(network))?, None, out));
+            return Ok(show(&client.get(&path(network.get()))?, None, out));
         }
         Some(NetworkCommand::Update {
             network,
@@ -172,9 +188,10 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
                 remove_domains: remove_domains.clone(),
                 ifname_prefix: ifname_prefix.clone(),
             };
-            return update(client, network, &change, *rules, *yes, out);
+            return update(client, network.get(), &change, *rules, *yes, out);
         }
         Some(NetworkCommand::Rm { network }) => {
+            let network = network.get();
             client.delete(&path(network))?;
             let removed = serde_json::json!({ "removed": network });
             out.one(&removed, &network.to_string(), || vec![format!("removed {network}")]);

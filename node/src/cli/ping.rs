@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use gossip::id::{IdOrName, NetworkId};
 use node_api::PingReply;
 use node_api::client::Client;
 use node_api::client::http::segment;
@@ -21,6 +22,9 @@ pub struct PingArgs {
     /// The containers to ping from and to. Default for FROM: a container on this host in the network of TO
     #[arg(required = true, num_args = 1..=2, value_names = ["FROM", "TO"])]
     ends: Vec<String>,
+    /// Look for both only in this network [default: any that they share]
+    #[arg(long)]
+    network: Option<IdOrName<NetworkId>>,
     /// Number of pings
     #[arg(short, long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     count: u32,
@@ -82,8 +86,9 @@ fn path(args: &PingArgs) -> String {
         [from, to] => (format!("&from={}", segment(from)), to),
         ends => (String::new(), &ends[0]),
     };
+    let network = args.network.as_ref().map(|network| format!("&network={network}")).unwrap_or_default();
     let wait_ms = (args.wait * 1000.0) as u64;
-    format!("/v1/ping?to={}{from}&bytes={}&wait_ms={wait_ms}", segment(to), args.size)
+    format!("/v1/ping?to={}{from}{network}&bytes={}&wait_ms={wait_ms}", segment(to), args.size)
 }
 
 fn line(number: u32, pinged: &PingReply) -> String {

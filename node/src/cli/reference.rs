@@ -29,7 +29,7 @@ pub(crate) fn page() -> String {
         let usage = (*command).clone().render_usage().to_string();
         let usage = usage.trim_start_matches("Usage: ");
         let _ = writeln!(page, "\n## {}\n\n{}\n\n```text\n{usage}\n```\n", name(command), about(command));
-        let own = |arg: &&Arg| !arg.is_global_set() && !arg.is_hide_set();
+        let own = |arg: &&Arg| !is_of_every_command(&root, arg) && !arg.is_hide_set();
         options(&mut page, command.get_arguments().filter(own));
     }
     page += "\n## Deprecated\n\nThese forms of release 0.1.0 still work.\n\n| command | |\n|---|---|\n";
@@ -40,6 +40,10 @@ pub(crate) fn page() -> String {
     }
     page += "| `warren region issue --address` | Has no effect. |\n";
     page
+}
+
+fn is_of_every_command(root: &Command, arg: &Arg) -> bool {
+    arg.is_global_set() && root.get_arguments().any(|common| common.get_id() == arg.get_id())
 }
 
 /// Every runnable command, in the order of `warren --help`.

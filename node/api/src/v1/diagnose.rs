@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use gossip::id::{HostId, ProcessType};
+use gossip::id::{HostId, IdOrName, NetworkId, ProcessType};
 use gossip::liveness::Liveness;
 use gossip::view::Host;
 use node_agent::AgentState;
@@ -61,6 +61,9 @@ pub(crate) struct ExplainQuery {
     from: String,
     /// The container to reach, optionally with a port: `db:5432`.
     to: String,
+    /// Look for both only in this network.
+    #[schemars(with = "Option<schema::Network>")]
+    network: Option<IdOrName<NetworkId>>,
 }
 
 pub(crate) async fn explain(
@@ -77,7 +80,7 @@ pub(crate) async fn explain(
     };
     check_guest_is_attached(&api, &state, &query.from).await?;
     let name = &find::meant_name(&state, &api.config.dns.zone, &query.from, name);
-    let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name)?;
+    let (from, to) = find::pair(&state, &api.config.dns.zone, &query.from, name, query.network.as_ref())?;
     node_state::host::limit::check(&state.here, &state.view, from.network)?;
     let stable = find::stable_address(&state, name, &from, &to).filter(|_| guest_name(&api, &from).is_none());
     Ok(Json(explain_path(&api, from, to, stable, ports).await))
@@ -314,6 +317,9 @@ pub(crate) struct PingQuery {
     from: Option<String>,
     /// The container to ping: a member, a container on this host, an address or a private name.
     to: String,
+    /// Look for both only in this network.
+    #[schemars(with = "Option<schema::Network>")]
+    network: Option<IdOrName<NetworkId>>,
     /// The length of the packet in bytes, including the IP header. Default: 84.
     bytes: Option<u32>,
     /// How long to wait for the reply, in milliseconds. Default: 1000. Maximum: 10000.
@@ -362,14 +368,20 @@ pub(crate) async fn ping(
 fn endpoints(api: &ApiState, query: &PingQuery) -> Result<(PathEnd, PathEnd), Error> {
     let (state, zone) = (api.state.borrow().clone(), &api.config.dns.zone);
     if let Some(from) = &query.from {
-        return find::pair(&state, zone, from, &find::meant_name(&state, zone, from, &query.to));
+        return find::pair(
+            &state,
+            zone,
+            from,
+            &find::meant_name(&state, zone, from, &query.to),
+            query.network.as_ref(),
+        );
     }
     let local_member = |to: &PathEnd| {
         let mut local = state.journal.live().filter(|entry| entry.network == to.network);
         let entry = local.find(|entry| entry.member != to.member && !entry.discovery.guest)?;
         find::find(&state, zone, entry.member.as_str()).into_iter().next()
     };
-    let to = find::find_any(&state, zone, &query.to)?.into_iter();
+    let to = find::find_in(&state, zone, &query.to, query.network.as_ref())?.into_iter();
     let mut pairs = to.filter_map(|to| Some((local_member(&to)?, to)));
     pairs.next().ok_or_else(|| {
         Error::not_found(format!("no container on this host shares a network with {}", query.to))

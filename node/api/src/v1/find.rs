@@ -169,8 +169,15 @@ pub fn meant_name(state: &AgentState, zone: &str, from: &str, to: &str) -> Strin
 ///
 /// # Errors
 /// A name matches no member, or the members share no network.
-pub fn pair(state: &AgentState, zone: &str, from: &str, to: &str) -> Result<(PathEnd, PathEnd), Error> {
-    let (froms, tos) = (find_any(state, zone, from)?, find_any(state, zone, to)?);
+pub fn pair(
+    state: &AgentState,
+    zone: &str,
+    from: &str,
+    to: &str,
+    network: Option<&IdOrName<NetworkId>>,
+) -> Result<(PathEnd, PathEnd), Error> {
+    let froms = find_in(state, zone, from, network)?;
+    let tos = find_in(state, zone, to, network)?;
     let pairs = froms.iter().flat_map(|a| tos.iter().map(move |b| (a, b)));
     let mut unresolved = None;
     for (a, b) in pairs.filter(|(a, b)| a.network == b.network && a.member != b.member) {
@@ -225,6 +232,25 @@ fn check_resolves(
         Err(Error::not_found(format!("{name} does not resolve for {asker}: the {name} of its project {project}, on {host}, is not running"))
             .hint("start that container, or remove it to use another project's"))
     })
+}
+
+/// Like [`find_any`], in one network if that is given.
+pub fn find_in(
+    state: &AgentState,
+    zone: &str,
+    text: &str,
+    network: Option<&IdOrName<NetworkId>>,
+) -> Result<Vec<PathEnd>, Error> {
+    let mut ends = find_any(state, zone, text)?;
+    let Some(network) = network else { return Ok(ends) };
+
+    ends.retain(|end| end.network == network.id(&state.here.region));
+    if ends.is_empty() {
+        return Err(
+            Error::not_found(format!("{text} is not in {network}")).hint("`warren ps -a` lists all members")
+        );
+    }
+    Ok(ends)
 }
 
 /// Like [`find`], but fails if no member matches.

@@ -130,3 +130,36 @@ fn a_file_shows_its_difference_and_goes_to_no_guessed_network_but_its_own() {
     let report = a.shell(&format!("cat {dir}/report.json")).json();
     assert_eq!(report["rules"][0]["rules"][0], "web db:3000");
 }
+
+#[test]
+fn every_command_about_one_network_accepts_it_as_an_option() {
+    let lab = Lab::new("slips-option");
+    let [a] = &region(&lab, ["a"], "");
+    let apps = ["web", "db"].map(|app| App::start(a, app, app, ""));
+    for command in ["network create", "network update --requests on", "network inspect"] {
+        assert_eq!(warren(a, &format!("{command} --network blog -o name")).ok().stdout, "blog\n");
+    }
+    warren(a, "explain web db --network blog").refused(4, &["web is not in blog"]);
+    for app in &apps {
+        app.container.join("blog", app.container.name(), "web");
+    }
+
+    for network in ["shop", "blog"] {
+        let address = apps[0].container.addresses(&format!("db.{network}.internal"))[0].to_string();
+        for command in ["explain web db", "ping -c 1 -W 5 web db", "ping -c 1 -W 5 db"] {
+            prints(a, &format!("{command} --network {network}"), &address);
+        }
+        assert_eq!(warren(a, &format!("map --network {network} -o json")).rows()[0]["network_name"], network);
+    }
+    warren(a, "requests db --network blog").ok();
+    warren(a, "requests db --network shop").refused(6, &["--requests on"]);
+    warren(a, "network rm --network blog").refused(6, &["blog has 2 members"]);
+    for unclear in [
+        "network rm",
+        "network rm shop --network blog",
+        "map shop --network blog",
+        "requests shop/db --network blog",
+    ] {
+        warren(a, unclear).refused(2, &["NETWORK"]);
+    }
+}
