@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderName, HeaderValue, StatusCode, Version, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use netplumb::Kernel as _;
@@ -17,6 +17,7 @@ use node_state::host::projection;
 use node_state::text::printable;
 
 use super::ApiState;
+use super::metrics::for_any_parser;
 use super::problem::misdirected;
 use crate::problem::Rejection;
 
@@ -78,6 +79,7 @@ fn is_own(host: &HeaderValue, names: &[String]) -> bool {
 
 pub(super) async fn metrics(
     State(api): State<ApiState>,
+    headers: HeaderMap,
 ) -> Result<([(HeaderName, &'static str); 1], String), Rejection> {
     let state = api.state.borrow().clone();
     let traffic = api.agent.kernel.traffic(&projection::owned_objects(state.journal.durable())).await;
@@ -89,7 +91,13 @@ pub(super) async fn metrics(
     api.agent.traffic.sample(&mut samples, &state, &api.agent.kernel).await;
     api.agent.findings.sample(&mut samples, state, ledger).await?;
     let text = api.metrics.encode(samples).map_err(|error| Error::failed(error.to_string()))?;
+    let text = if asks_for_openmetrics(&headers) { text } else { for_any_parser(&text) };
     Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text))
+}
+
+fn asks_for_openmetrics(headers: &HeaderMap) -> bool {
+    let mut accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    accepted.any(|types| types.contains("application/openmetrics-text"))
 }
 
 /// How long the event loop may be busy before the agent counts as stuck.

@@ -15,7 +15,10 @@ The agent serves metrics in OpenMetrics format, for Prometheus and compatible sy
 curl http://127.0.0.1:9479/metrics
 ```
 
-`warren metrics` prints them too. The [autoscaling guide](../guides/autoscaling.md) has alert rules.
+`warren metrics` prints them too. The [monitoring guide](../guides/monitoring.md) has alert rules.
+
+Counters have a `# TYPE` line only if the request accepts `application/openmetrics-text`, as those of Prometheus do.
+Without it, the text is also right in the older format that `promtool check metrics` reads.
 
 | metric | type | |
 |---|---|---|
