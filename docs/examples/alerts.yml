@@ -9,10 +9,9 @@ groups:
         annotations:
           summary: "The agent at {{ $labels.instance }} does not respond."
           description: "Run `systemctl status warren` on that host."
-      # Covers every problem of `warren status`, and connections that keep failing. Without the matchers, it covers all
-      # warnings too.
+      # Covers every problem of `warren status`. Without the matcher, it covers all warnings too.
       - alert: WarrenFinding
-        expr: warren_findings{severity="problem"} or warren_findings{code=~"connections-.*"}
+        expr: warren_findings{severity="problem"}
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -45,7 +44,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days."
-          description: "Check with `warren region show` that an issuer is alive."
+          description: "Check with `warren hosts` that a host marked under ISSUER is alive."
       - alert: WarrenAttachesFail
         expr: rate(warren_attach_failures_total[5m]) > 0
         for: 10m
@@ -62,13 +61,27 @@ groups:
           description: "See `journalctl -u warren` on that host for the affected objects."
   - name: warren-apps
     rules:
+      # A rule refuses a connection too, but that has its own alert.
       - alert: WarrenConnectionsRefused
-        expr: sum by (network, from_app, app, type) (rate(warren_edge_connections_refused_total[2m])) > 0
+        expr: >-
+          sum by (network, from_app, app, type) (rate(warren_edge_connections_refused_total[2m])) > 0
+          unless on (network, app, type) rate(warren_rules_denied_total{mode="enforce"}[2m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.network }}/{{ $labels.app }} refuses connections from {{ $labels.from_app }}."
           description: "Find the port with `warren map {{ $labels.network }}`, and check that the app listens on it."
+      # Several hosts report each of these warnings, so they share one alert.
+      - alert: WarrenAppFinding
+        expr: >-
+          count by (code) (warren_findings{code=~"connections-.*|name-missing|subnet-full", code!~"connections-(denied|refused)"})
+          or (count by (code) (warren_findings{code="connections-refused"})
+          unless on () ALERTS{alertname="WarrenConnectionsRefused"})
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The region reports {{ $labels.code }}."
+          description: "Run `warren status --all`."
       - alert: WarrenTrafficDenied
         expr: sum by (network, app, type) (increase(warren_rules_denied_total{mode="enforce"}[10m])) > 0
         labels: { severity: warning }

@@ -13,7 +13,10 @@ use tests::programs::docker::{Docker, IMAGE, compose_program};
 use tests::wait::pause;
 use tests::{Container, Host, Lab, eventually, seconds, want};
 
+use crate::tables::shop::App;
+
 const GUIDE: &str = include_str!("../../../../docs/guides/autoscaling.md");
+const MONITORING: &str = include_str!("../../../../docs/guides/monitoring.md");
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
 /// A shell script that serves `/`, and a slow 500 response at `/cgi-bin/fail`.
 const SERVER: &str = r#"mkdir /tmp/cgi-bin; cd /tmp; echo ok > index.html
@@ -26,8 +29,11 @@ fn example(name: &str) -> String {
 
 /// Starts Prometheus with the guide's configuration, scraping every second.
 fn start_prometheus(host: &Host) -> Background {
-    fs::write(host.dir().join("prometheus.yml"), guide::file(GUIDE, "prometheus.yml").replace("15s", "1s"))
-        .unwrap();
+    fs::write(
+        host.dir().join("prometheus.yml"),
+        guide::file(MONITORING, "prometheus.yml").replace("15s", "1s"),
+    )
+    .unwrap();
     fs::write(host.dir().join("alerts.yml"), example("alerts.yml")).unwrap();
     let dir = host.dir().display();
     host.netns().run(&format!("promtool check config {dir}/prometheus.yml"));
@@ -148,6 +154,40 @@ fn a_private_app_scales_up_and_down_with_its_load() {
     a.kill_agent();
     holds(b, "ALERTS{alertname='WarrenHostDead'}");
     holds(b, "ALERTS{alertname='WarrenFinding'}");
+}
+
+#[test]
+#[ignore = "needs Prometheus: make monitoring"]
+fn promtool_accepts_the_metrics_and_a_denied_client_raises_one_alert() {
+    process::need(&["prometheus", "promtool", "hey", "curl"]);
+    let lab = Lab::new("alerts");
+    let hosts = ["a", "b"].map(|name| lab.host(name));
+    let [a, b] = &hosts;
+    a.make_issuer();
+    for host in &hosts {
+        host.set("http.listen", "0.0.0.0:9479");
+    }
+    tests::lab::start(&hosts);
+    a.shell("warren network create shop --rules enforce && warren network update shop --requests on").ok();
+    let web = App::start(a, "web", "web", "");
+    let _db = App::start(b, "db", "db", "");
+    let _prometheus = start_prometheus(b);
+
+    let _denied = load(a, &web.container, 1, "http://db:3000/");
+    holds(b, "count(count_over_time(warren_findings{code='connections-denied'}[1m]) > 3) == 2");
+    holds(b, "ALERTS{alertname='WarrenTrafficDenied'} and on () count(ALERTS) == 1");
+
+    for host in &hosts {
+        host.shell("warren metrics | promtool check metrics").ok();
+        host.shell("curl -s 127.0.0.1:9479/metrics | promtool check metrics").ok();
+    }
+    let known = b.shell("curl -s 127.0.0.1:9090/api/v1/metadata").json();
+    assert_eq!(known["data"]["warren_rules_denied"][0]["type"], "counter");
+
+    // The denied client hides no other fault of the same app.
+    a.shell("warren allow web db:81").ok();
+    let _faults = ["http://db:81/", "http://cache/"].map(|url| load(a, &web.container, 1, url));
+    holds(b, "count(ALERTS{alertname='WarrenAppFinding',code=~'connections-refused|name-missing'}) == 2");
 }
 
 fn the_examples_use_metrics_that_exist(host: &Host) {
