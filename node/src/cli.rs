@@ -47,6 +47,7 @@ use node_api::client::Client;
 use node_runtimes::{cni, hook, netavark};
 use node_state::config::DEFAULT_SOCKET;
 use node_state::error::Error;
+use node_state::metrics::text_format;
 use node_state::text::quotable;
 
 /// Private networks for containers, without a controller.
@@ -141,7 +142,11 @@ enum RootCommand {
     /// Show recent events on this host
     Events(show::EventsArgs),
     /// Print the agent's metrics in OpenMetrics format
-    Metrics,
+    Metrics {
+        /// Use Prometheus's older text format, which `promtool check metrics` reads
+        #[arg(long)]
+        prometheus: bool,
+    },
     /// Print the environment variables of a member, for example for `docker run --env-file`
     Env(members::EnvArgs),
     /// List and resolve private names
@@ -249,8 +254,12 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
         RootCommand::Drain(args) => drain::run(&client, &args, &out),
         RootCommand::RotateKeys(args) => rotate_keys::run(&client, args, &out),
         RootCommand::Doctor(args) => doctor::run(cli.socket, &args, &out),
-        RootCommand::Metrics => {
-            client.text("/metrics")?.lines().for_each(|line| out.line(line));
+        RootCommand::Metrics { prometheus } => {
+            let mut text = client.text("/metrics")?;
+            if prometheus {
+                text = text_format::from_openmetrics(&text);
+            }
+            text.lines().for_each(|line| out.line(line));
             Ok(ExitCode::SUCCESS)
         }
         RootCommand::Explain(args) => explain::run(&client, &args, &out),

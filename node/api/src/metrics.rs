@@ -81,33 +81,3 @@ fn wireguard(samples: &mut Samples, traffic: &[Traffic]) {
         }
     }
 }
-
-/// Rewrites OpenMetrics so that it is also right in Prometheus's older text format, which `promtool` reads. That format
-/// describes a counter by its name with `_total`, which OpenMetrics allows only for a metric without a type.
-pub(super) fn for_any_parser(text: &str) -> String {
-    let mut rewritten = String::with_capacity(text.len());
-    let mut lines = text.split_inclusive('\n').peekable();
-    while let Some(line) = lines.next() {
-        if let Some(counter) =
-            lines.peek().and_then(|next| next.strip_prefix("# TYPE ")?.strip_suffix(" counter\n"))
-        {
-            rewritten += &line.replacen(counter, &format!("{counter}_total"), 1);
-            lines.next();
-        } else {
-            rewritten += line;
-        }
-    }
-    rewritten
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_description_of_a_counter_is_rewritten() {
-        let rest = "a_total 1\n# HELP b Of b.\n# TYPE b gauge\nb 2\n# EOF\n";
-        let text = format!("# HELP a Of a.\n# TYPE a counter\n{rest}");
-        assert_eq!(for_any_parser(&text), format!("# HELP a_total Of a.\n{rest}"));
-    }
-}

@@ -14,10 +14,10 @@ use node_features::region::not_ready;
 use node_state::config::Config;
 use node_state::error::Error;
 use node_state::host::projection;
+use node_state::metrics::text_format;
 use node_state::text::printable;
 
 use super::ApiState;
-use super::metrics::for_any_parser;
 use super::problem::misdirected;
 use crate::problem::Rejection;
 
@@ -91,13 +91,20 @@ pub(super) async fn metrics(
     api.agent.traffic.sample(&mut samples, &state, &api.agent.kernel).await;
     api.agent.findings.sample(&mut samples, state, ledger).await?;
     let text = api.metrics.encode(samples).map_err(|error| Error::failed(error.to_string()))?;
-    let text = if asks_for_openmetrics(&headers) { text } else { for_any_parser(&text) };
+
+    if prefers_text_format(&headers) {
+        return Ok((
+            [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+            text_format::from_openmetrics(&text),
+        ));
+    }
     Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text))
 }
 
-fn asks_for_openmetrics(headers: &HeaderMap) -> bool {
-    let mut accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    accepted.any(|types| types.contains("application/openmetrics-text"))
+/// All other clients get OpenMetrics, as from every release.
+fn prefers_text_format(headers: &HeaderMap) -> bool {
+    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    accepted.starts_with("text/plain") && !accepted.contains("openmetrics")
 }
 
 /// How long the event loop may be busy before the agent counts as stuck.

@@ -4,6 +4,7 @@
 pub(crate) mod families;
 #[cfg(any(test, feature = "testing"))]
 pub mod reference;
+pub mod text_format;
 
 use std::collections::BTreeMap;
 use std::fmt;

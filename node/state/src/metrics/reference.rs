@@ -17,8 +17,8 @@ curl http://127.0.0.1:9479/metrics
 
 `warren metrics` prints them too. The [monitoring guide](../guides/monitoring.md) has alert rules.
 
-Counters have a `# TYPE` line only if the request accepts `application/openmetrics-text`, as those of Prometheus do.
-Without it, the text is also right in the older format that `promtool check metrics` reads.
+`promtool check metrics` reads only Prometheus's older text format. For that, run `warren metrics --prometheus`, or send
+`Accept: text/plain`.
 
 | metric | type | |
 |---|---|---|

@@ -178,8 +178,9 @@ fn promtool_accepts_the_metrics_and_a_denied_client_raises_one_alert() {
     holds(b, "ALERTS{alertname='WarrenTrafficDenied'} and on () count(ALERTS) == 1");
 
     for host in &hosts {
-        host.shell("warren metrics | promtool check metrics").ok();
-        host.shell("curl -s 127.0.0.1:9479/metrics | promtool check metrics").ok();
+        host.shell("warren metrics --prometheus | promtool check metrics").ok();
+        host.shell("curl -sH Accept:text/plain 127.0.0.1:9479/metrics | promtool check metrics").ok();
+        host.shell("warren metrics | grep -x '# TYPE warren_dns_queries counter'").ok();
     }
     let known = b.shell("curl -s 127.0.0.1:9090/api/v1/metadata").json();
     assert_eq!(known["data"]["warren_rules_denied"][0]["type"], "counter");
