@@ -138,7 +138,6 @@ impl<K: Kernel> Guests<K> {
             self.update_namespaces().await;
             return Err(error);
         }
-        tracing::info!(guest = %guest.name, expires_s = guest.expires_s, "added a guest");
 
         let state = self.handle.snapshot();
         let mut notes = Vec::from_iter(replaced.iter().filter_map(|former| former.note(&state)));
@@ -183,7 +182,6 @@ impl<K: Kernel> Guests<K> {
             return Err(self.not_here(&name).await);
         }
         self.update_gate().await?;
-        tracing::info!(guest = %name, "removed a guest");
 
         let _turn = self.turn.lock().await;
         self.update_namespaces().await;

@@ -221,7 +221,6 @@ fn set_draining(local: &mut HostState, draining: bool) {
     } else {
         format!("drain ended: this host accepts new members; {here} back in DNS")
     };
-    tracing::info!(members, "{what}");
     local.events.add(EventKind::Draining, what);
 }
 

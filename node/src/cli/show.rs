@@ -70,7 +70,7 @@ pub fn events(client: &Client, args: &EventsArgs, out: &Output) -> Result<ExitCo
         events.retain(|event| shown.is_none_or(|shown| event.number > shown || last < shown));
         if shown.is_none() || !events.is_empty() {
             out.rows_below(&events, &head, shown.is_none(), |e| {
-                vec![e.number.to_string(), local(e.at_ms), e.kind.to_string(), e.detail.clone()]
+                vec![e.number.to_string(), local(e.at_ms), e.kind.to_string(), e.to_string()]
             });
         }
         if !args.follow || output::has_ended() {

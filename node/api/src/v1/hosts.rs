@@ -10,8 +10,8 @@ use gossip::record::MemberState;
 use gossip::view::Host;
 use node_features::paths::plan::from_outside;
 use node_features::paths::report::PathDetail;
-use node_state::host::limit;
 use node_state::host::projection::HostReach;
+use node_state::host::{EventKind, limit};
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -114,6 +114,7 @@ pub(crate) async fn readmit(
     Path(HostPath { host }): Path<HostPath>,
 ) -> Result<Json<Readmission>, Rejection> {
     let until = api.agent.issuer.readmit(host.clone()).await?;
+    api.agent.handle.record(EventKind::TrustChanged, format!("host {host} readmitted")).await;
     Ok(Json(Readmission { host, until }))
 }
 

@@ -80,10 +80,17 @@ pub(super) fn apply_withdrawals(local: &mut HostState, copy: &AccessList) -> boo
                 format!("{} admits only {left} more, because the region knows of further uses", entry.what)
             }
         };
-        tracing::warn!("{what}");
-        local.events.add(EventKind::HostChanged, what);
+        local.events.add(event_kind(&key), what);
     }
     has_changed
+}
+
+fn event_kind(withdrawn: &AccessKey) -> EventKind {
+    match withdrawn.kind() {
+        Some(AccessKind::Guest) => EventKind::GuestRemoved,
+        Some(AccessKind::Forward) => EventKind::ForwardRemoved,
+        Some(AccessKind::Invitation) | None => EventKind::InvitationWithdrawn,
+    }
 }
 
 fn restrict(items: &mut HostItems, key: &AccessKey, uses_left: usize) {
@@ -121,6 +128,7 @@ pub(super) fn forget_lost(local: &mut HostState) -> Vec<String> {
     let mut forgotten = Vec::new();
     for (key, entry) in lost(&local.journal.host, &local.here, now_s(local)) {
         end(local, &here, &key);
+        local.events.add(event_kind(&key), format!("forgot {}, which was lost", entry.what));
         forgotten.push(entry.what);
     }
     forgotten

@@ -289,7 +289,6 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
         )?;
     let place = if is_stand_in(address) { "a remote site".to_owned() } else { address.to_string() };
     let what = format!("{host} at {place} got a certificate by invitation");
-    tracing::info!("{what}");
     local.events.add(EventKind::HostAdmitted, what);
     Ok(limit)
 }

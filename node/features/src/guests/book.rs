@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use gossip::id::ProcessType;
 use netplumb::state::{PrivateKey, PublicKey};
-use node_state::host::HostState;
 use node_state::host::model::{Guest, GuestBook};
+use node_state::host::{EventKind, HostState};
 
 use super::entrance::GuestSighting;
 use crate::access::tracked;
@@ -52,13 +52,18 @@ pub(super) fn update(local: &mut HostState, sightings: &BTreeMap<String, GuestSi
     }
 
     let Some(book) = &mut local.journal_mut().host.guest_book else { return };
+    let mut expired = Vec::new();
     for guest in Arc::make_mut(book).guests.values_mut() {
         if is_newly_expired(guest, trusted_s) {
-            tracing::info!(guest = %guest.name, "a guest has expired");
+            expired.push(guest.name.clone());
             guest.has_expired = true;
         }
         if let Some(sighting) = sightings.get(&guest.id()) {
             guest.last_seen_s = Some(sighting.at_s);
         }
+    }
+
+    for name in expired {
+        local.events.add(EventKind::GuestRemoved, format!("guest {name} has expired"));
     }
 }

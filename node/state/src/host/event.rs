@@ -118,7 +118,7 @@ pub enum EventKind {
     NetworkRemoved,
     /// A guest was added to this host.
     GuestAdded,
-    /// A guest was removed.
+    /// A guest was removed, or has expired.
     GuestRemoved,
     /// `warren forward` or `warren expose` opened ports.
     ForwardAdded,

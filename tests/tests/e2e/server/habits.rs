@@ -147,6 +147,9 @@ fn one_group_uses_the_commands_without_sudo() {
     server.shut_down();
     server.boot();
     server.run_as("dev", "warren network create shop && warren status && warren ps | grep web").ok();
+    server.run_as("admin", "sudo /usr/local/bin/warren network update shop --internal on").ok();
+    server.run("warren events | grep 'network shop created.*(by dev on host-a)'").ok();
+    server.run("journalctl -u warren | grep 'internal changed from off to on (by admin on host-a)'").ok();
     assert!(server.run_as("dev", "warren doctor").stdout.contains("run `warren doctor` as root"));
     server.run_as("dev", "warren down").refused(5, &["only root"]);
     server.run_as("admin", "warren ps").refused(5, &[]);
