@@ -68,9 +68,9 @@ impl RunningLoop {
         let persisting =
             tokio::spawn(pausable(persist(store.clone(), stored, journals, report, local.metrics.clone())));
         let (events, logs) = watch::channel(Arc::default());
-        let networks = Ledger::from_view(&local.gossiped).networks;
+        let networks = Ledger::from_view(local.gossiped()).networks;
         let (state, states) =
-            watch::channel(AgentState { view: local.gossiped.clone(), networks, ..AgentState::of(&local) });
+            watch::channel(AgentState { view: local.gossiped().clone(), networks, ..AgentState::of(&local) });
         let ((jobs, submitted), (stop, stopped)) = (mpsc::channel(JOBS_MAX), oneshot::channel());
         let gossip = GossipSlot::default();
         let handle = Handle {
@@ -152,7 +152,7 @@ impl EventLoop {
                 let has_news = !Arc::ptr_eq(&self.events.borrow(), &self.local.events.log());
                 self.update_if(has_news).await;
                 let journal = self.journal.write(&self.local.journal);
-                reply(Revisions { journal, kernel: self.local.desired.target.revision });
+                reply(Revisions { journal, kernel: self.local.desired().target.revision });
             }
         }
     }
@@ -171,12 +171,12 @@ impl EventLoop {
         if let Some(gossip) = &gossip {
             self.publisher.publish(gossip, local).await;
         }
-        if self.targets.borrow().revision != local.desired.target.revision {
-            self.targets.send_replace(local.desired.target.clone());
+        if self.targets.borrow().revision != local.desired().target.revision {
+            self.targets.send_replace(local.desired().target.clone());
         }
         self.dns.update(
-            &local.view,
-            &local.resources.ledger,
+            local.view(),
+            &local.resources().ledger,
             &local.journal,
             &changed,
             ReachableNames::of(local),

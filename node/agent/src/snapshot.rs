@@ -77,9 +77,9 @@ impl AgentState {
     /// A snapshot of a host that has published nothing and serves no names.
     pub(super) fn of(local: &HostState) -> AgentState {
         AgentState {
-            view: local.view.clone(),
-            gossiped: local.gossiped.clone(),
-            networks: local.resources.ledger.networks.clone(),
+            view: local.view().clone(),
+            gossiped: local.gossiped().clone(),
+            networks: local.resources().ledger.networks.clone(),
             journal: local.journal.clone(),
             zones: Arc::default(),
             namespaces: NamespaceNames::default(),
@@ -88,16 +88,16 @@ impl AgentState {
             is_revoked: matches!(local.standing, Standing::Revoked { .. }),
             events: local.events.log(),
             unpublished: BTreeMap::new(),
-            rejected_claims: local.conflicts.rejected.clone(),
-            losers: local.conflicts.losers.clone(),
-            kernel_revision: local.desired.target.revision,
-            mtu: netplumb::state::wg_mtu(local.desired.mtu),
+            rejected_claims: local.conflicts().rejected.clone(),
+            losers: local.conflicts().losers.clone(),
+            kernel_revision: local.desired().target.revision,
+            mtu: netplumb::state::wg_mtu(local.desired().mtu),
             host: local.facts.clone(),
             clock: local.clock,
             here: local.here.clone(),
-            desired: local.desired.target.desired.clone(),
+            desired: local.desired().target.desired.clone(),
             stable: ReachableNames::of(local),
-            stable_collisions: local.desired.balancing.collisions().collect(),
+            stable_collisions: local.desired().balancing.collisions().collect(),
             rules: local.rules.clone(),
         }
     }

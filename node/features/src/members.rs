@@ -212,7 +212,7 @@ impl<K: Kernel> Members<K> {
         let release = move |local: &mut HostState| {
             recovery.exclude(local, &member);
             let (counter, until) =
-                (local.resources.ledger.next_counter(), local.now + local.settings.cool_down);
+                (local.resources().ledger.next_counter(), local.now + local.settings.cool_down);
             local.journal_mut().release(&member, counter, until);
         };
         Ok(self.handle.change_kernel(release).await?.1)

@@ -51,7 +51,8 @@ impl NetworkAdmin {
         let is_new = !self.handle.snapshot().journal.created_networks().contains_key(&id);
         let (written, settings) = (network.clone(), change.clone());
         run_rounds(&self.handle, move |local, attempt| {
-            settings.domains(local.resources.ledger.networks.get(written.id(&local.here.region)).as_ref())?;
+            settings
+                .domains(local.resources().ledger.networks.get(written.id(&local.here.region)).as_ref())?;
             records::create_network(local, written, subnet, ipv6, &settings, attempt)
         })
         .await?;

@@ -34,7 +34,8 @@ pub use event_log::EventLog;
 pub use facts::HostFacts;
 pub use tunnels::TunnelStates;
 
-use self::allocation::Resources;
+use self::allocation::allocator::Allocator;
+use self::allocation::{MemberKey, Resources};
 use self::conflicts::Conflicts;
 use self::desired_kernel::DesiredKernel;
 use self::model::{Entry, Journal};
@@ -45,7 +46,8 @@ use crate::config::Relay;
 use crate::error::Error;
 use crate::metrics::Metrics;
 
-/// What one host knows and intends. Change its inputs through the setters, which schedule an update.
+/// What one host knows and intends. Change its inputs through the setters, which schedule an update. What follows from
+/// them can only be read.
 pub struct HostState {
     /// The time of the current change.
     pub now: Instant,
@@ -63,18 +65,12 @@ pub struct HostState {
     pub clock_compared_s: i64,
     /// This host's members and networks. All other state about them is derived from the journal.
     pub journal: Arc<Journal>,
-    /// The region's records as gossip has merged them, with the states of the tunnels.
-    pub gossiped: Arc<View>,
-    /// The same, with this host's current records instead of the published ones, and without late claims.
-    pub view: Arc<View>,
-    /// Who holds each address, ordinal and VNI.
-    pub resources: Resources,
-    /// The conflicts that this host is resolving.
-    pub conflicts: Conflicts,
-    /// What the kernel should contain.
-    pub desired: DesiredKernel,
-    /// How far the kernel has followed that.
-    pub kernel: Arc<KernelStatus>,
+    gossiped: Arc<View>,
+    view: Arc<View>,
+    resources: Resources,
+    conflicts: Conflicts,
+    desired: DesiredKernel,
+    kernel: Arc<KernelStatus>,
     /// How far the rules of other hosts have arrived.
     pub rules: RuleSync,
     /// The ranges that this host asks new networks to avoid.
@@ -181,6 +177,46 @@ impl HostState {
             own: OwnRecords::default(),
             is_outdated: true,
         }
+    }
+
+    /// The region's records, with this host's current records instead of the published ones, and without late claims.
+    pub fn view(&self) -> &Arc<View> {
+        &self.view
+    }
+
+    /// Who holds each address, ordinal and VNI.
+    pub fn resources(&self) -> &Resources {
+        &self.resources
+    }
+
+    /// The conflicts that this host is resolving.
+    pub fn conflicts(&self) -> &Conflicts {
+        &self.conflicts
+    }
+
+    /// What the kernel should contain.
+    pub fn desired(&self) -> &DesiredKernel {
+        &self.desired
+    }
+
+    /// The region's records as gossip has merged them, with the states of the tunnels.
+    pub fn gossiped(&self) -> &Arc<View> {
+        &self.gossiped
+    }
+
+    /// How far the kernel has followed the desired state.
+    pub fn kernel(&self) -> &Arc<KernelStatus> {
+        &self.kernel
+    }
+
+    /// Decides about the resources of a network.
+    pub fn allocator(&mut self, network: NetworkId) -> Allocator<'_> {
+        self.resources.allocator(network, &self.view, self.now)
+    }
+
+    /// Stops treating a member of another host as new.
+    pub fn remove_recent_member(&mut self, member: &MemberKey) {
+        self.desired.remove_recent_member(member);
     }
 
     /// Returns the journal for modification. Existing snapshots do not change.

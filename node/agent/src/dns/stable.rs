@@ -27,9 +27,12 @@ impl ReachableNames {
     /// The stable names that this host's members can use now.
     pub fn of(local: &HostState) -> ReachableNames {
         // Until the first reconciliation, containers have the tables of the previous agent.
-        let zones =
-            if local.kernel.revision == 0 { &local.desired.target.stable } else { &local.kernel.stable };
-        ReachableNames { zones: zones.clone(), unbalanced: local.kernel.unbalanced.clone() }
+        let zones = if local.kernel().revision == 0 {
+            &local.desired().target.stable
+        } else {
+            &local.kernel().stable
+        };
+        ReachableNames { zones: zones.clone(), unbalanced: local.kernel().unbalanced.clone() }
     }
 
     /// Whether any app of a member's network has a stable address.

@@ -223,7 +223,7 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
 
             let expiry = Some(identity.certificate().validity.to);
             if local.journal.host.invitations.renewable_until != expiry
-                && local.gossiped.issuers().next().is_some()
+                && local.gossiped().issuers().next().is_some()
             {
                 local.journal_mut().host.invitations.renewable_until = expiry;
             }
@@ -241,7 +241,7 @@ fn invite(
     alternatives: Vec<SocketAddr>,
 ) -> Token {
     let mut addresses: Vec<_> = seeds(local).into_iter().take(TOKEN_HOSTS_MAX).collect();
-    let relays = relays(&local.view).into_iter().filter(|(_, host)| host.liveness.is_up());
+    let relays = relays(local.view()).into_iter().filter(|(_, host)| host.liveness.is_up());
     let relays = Vec::from_iter(relays.map(|(_, host)| from_outside(host)));
     for address in relays.iter().flat_map(|relay| &relay.addresses).take(TOKEN_HOSTS_MAX).chain(&alternatives)
     {
@@ -249,7 +249,7 @@ fn invite(
             addresses.push(*address);
         }
     }
-    let tcp_port = local.settings.relay.tcp_port.or_else(|| tcp_port(&local.view));
+    let tcp_port = local.settings.relay.tcp_port.or_else(|| tcp_port(local.view()));
     let hints = RelayHints { name: relays.iter().find_map(|relay| relay.seed.clone()), tcp_port };
     let token = Token::new(ca, local.here.host.clone(), addresses)
         .with_limit(invitation.limit.as_ref())
@@ -269,7 +269,7 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
         return Err(JoinRefused::Revoked { host: host.clone() });
     }
     let published = names.published_limit(host, request.key);
-    let issues = is_issuers || local.gossiped.issuers().any(|(issuer, _)| issuer == host);
+    let issues = is_issuers || local.gossiped().issuers().any(|(issuer, _)| issuer == host);
     if issues && request.wanted.former.is_some() {
         return Err(JoinRefused::LimitedIssuer { host: host.clone() });
     }

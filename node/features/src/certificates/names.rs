@@ -33,7 +33,7 @@ impl HostNames<'_> {
         }
 
         let is_ephemeral =
-            self.local.gossiped.hosts.get(&host).is_some_and(|host| host.records.host.ephemeral);
+            self.local.gossiped().hosts.get(&host).is_some_and(|host| host.records.host.ephemeral);
         let invitations = &mut self.local.journal_mut().host.invitations;
         invitations.set_owner(host.clone(), key, limit, now);
         if is_ephemeral {
@@ -74,7 +74,7 @@ impl HostNames<'_> {
         let trust = self.identity.trust.current();
         let listed =
             trust.issuers().iter().find(|issuer| issuer.host.as_ref() == Some(host)).map(|issuer| issuer.key);
-        let removed = self.local.gossiped.removed_hosts.get(host).filter(|last| last.host.issues);
+        let removed = self.local.gossiped().removed_hosts.get(host).filter(|last| last.host.issues);
         let key = listed.or_else(|| key_of(removed?));
         key.filter(|key| !self.has_left(host) && !self.is_revoked(key))
     }
@@ -85,7 +85,7 @@ impl HostNames<'_> {
 
     /// Whether the view shows that a host has given up its name, or lost it.
     fn is_free(&self, host: &HostId) -> bool {
-        self.local.gossiped.removed_hosts.contains_key(host) && self.issuer_key(host).is_none()
+        self.local.gossiped().removed_hosts.contains_key(host) && self.issuer_key(host).is_none()
     }
 
     fn has_left(&self, host: &HostId) -> bool {
@@ -94,17 +94,17 @@ impl HostNames<'_> {
 
     /// The key of a host that has left or was removed.
     fn last_key(&self, host: &HostId) -> Option<VerifyingKey> {
-        key_of(self.local.gossiped.removed_hosts.get(host)?)
+        key_of(self.local.gossiped().removed_hosts.get(host)?)
     }
 
     /// The limit with which a host's key is in the view.
     pub(super) fn published_limit(&self, host: &HostId, key: VerifyingKey) -> Option<Limit> {
-        let records = &self.local.gossiped.hosts.get(host)?.records;
+        let records = &self.local.gossiped().hosts.get(host)?.records;
         (self.published_key(host).or(self.last_key(host)) == Some(key)).then(|| records.limit.clone())
     }
 
     pub(super) fn published_key(&self, host: &HostId) -> Option<VerifyingKey> {
-        key_of(&self.local.gossiped.hosts.get(host)?.records)
+        key_of(&self.local.gossiped().hosts.get(host)?.records)
     }
 }
 

@@ -88,7 +88,7 @@ pub(super) fn readmit(local: &mut HostState, identity: &Identity, host: &HostId)
 fn member_key(local: &mut HostState, identity: &Identity, host: &HostId) -> Option<VerifyingKey> {
     let journal = local.journal.clone();
     let removed = journal.host.removals.hosts.get(host);
-    let generation = local.gossiped.hosts.get(host).map(|host| host.generation);
+    let generation = local.gossiped().hosts.get(host).map(|host| host.generation);
     let names = HostNames { local, identity };
 
     let key = match journal.host.absent.get(host) {

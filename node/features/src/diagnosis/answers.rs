@@ -101,7 +101,7 @@ async fn probe<K: Kernel>(
     _: HostId,
     request: ProbeRequest,
 ) -> Option<ProbeResults> {
-    let (journal, fabric) = handle.change(|local| (local.journal.clone(), local.desired.mtu)).await.ok()?;
+    let (journal, fabric) = handle.change(|local| (local.journal.clone(), local.desired().mtu)).await.ok()?;
     let entry = journal.durable().find(|e| e.member == request.member && e.network == request.network)?;
     // The container may be in other networks too, which the request must not reach.
     entry.claim.subnet.contains(&request.to).then_some(())?;
@@ -131,7 +131,7 @@ async fn drift<K: Kernel>(
     _: HostId,
     ListDrift: ListDrift,
 ) -> Option<Vec<String>> {
-    let target = handle.change(|local| local.desired.target.clone()).await.ok()?;
+    let target = handle.change(|local| local.desired().target.clone()).await.ok()?;
     let observed = match kernel.observe(&target.owned).await {
         Ok(observed) => observed,
         Err(error) => return Some(vec![error.to_string()]),
@@ -143,8 +143,8 @@ async fn drift<K: Kernel>(
 /// Collects the facts about the path that are available without querying the kernel.
 fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs {
     let entry = local.journal.durable().find(|e| e.member == query.member && e.network == query.network);
-    let ledger = &local.resources.ledger;
-    let host = local.view.hosts.get(&query.other_host);
+    let ledger = &local.resources().ledger;
+    let host = local.view().hosts.get(&query.other_host);
     let record = host.and_then(|h| h.records.members.get(&(query.network, query.other.clone())));
     let record = record.filter(|record| record.state != MemberState::Released);
     let other = host.zip(record).map(|(host, record)| RemoteMember {
@@ -154,7 +154,7 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
             .has_lost_address(&MemberKey::new(&query.other_host, query.network, &query.other), record),
         liveness: host.liveness.as_str().to_owned(),
         is_last_resort: matches!(
-            HostReach::of(&local.view, host),
+            HostReach::of(local.view(), host),
             HostReach::Blocked | HostReach::WithoutAgent
         ),
     });
@@ -165,9 +165,9 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
         );
         own_member(local, entry, !has_lost)
     });
-    let network = local.desired.state.networks.get(&query.network.to_string()).cloned();
+    let network = local.desired().state.networks.get(&query.network.to_string()).cloned();
     let balancer = network.as_ref().and_then(|network| network.tables.balancer.as_ref());
-    let balancer = balancer.filter(|_| !local.kernel.unbalanced.contains(&query.member));
+    let balancer = balancer.filter(|_| !local.kernel().unbalanced.contains(&query.member));
     let destinations =
         balancer.zip(query.stable).and_then(|(balancer, address)| balancer.destinations.get(&address));
     PathInputs {
@@ -189,8 +189,8 @@ fn own_member(local: &HostState, entry: &Entry, owns_address: bool) -> LocalMemb
         state: entry.state,
         address: entry.address,
         owns_address,
-        mtu: netplumb::state::wg_mtu(local.desired.mtu),
-        fabric_mtu: local.desired.mtu,
+        mtu: netplumb::state::wg_mtu(local.desired().mtu),
+        fabric_mtu: local.desired().mtu,
         vtep: local.settings.vtep.to_string(),
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn add_member(
     if let Some(reason) = check_accepts_members(local, network, attempt)? {
         return Err(Blocked::retry(local, reason));
     }
-    let known = local.resources.ledger.networks.get(network);
+    let known = local.resources().ledger.networks.get(network);
     let subnet =
         known.as_ref().map_or_else(|| new_subnet(local, &written, nets(&container)), |record| record.subnet);
     if has_leaving_member(local, &container, subnet) {
@@ -199,7 +199,7 @@ pub(super) fn check_accepts_members(
         return Ok(Some(reason));
     }
     if local.here.guard.is_none() && local.journal.host.rules.mode(network) == RuleMode::Enforce {
-        let (host, network) = (&local.here.host, local.resources.ledger.networks.written(network));
+        let (host, network) = (&local.here.host, local.resources().ledger.networks.written(network));
         return Err(Error::conflict(format!(
             "{network} enforces rules, which the unguarded host {host} cannot do"
         ))
@@ -261,7 +261,7 @@ fn has_leaving_member(local: &HostState, container: &Container, subnet: Ipv4Net)
 
 fn subnet_check<'a>(local: &'a HostState, container: &'a Container) -> SubnetCheck<'a> {
     let members = members_in(local, container).map(|e| (e.network(), e.claim.subnet)).collect();
-    SubnetCheck { container, members, networks: &local.resources.ledger.networks }
+    SubnetCheck { container, members, networks: &local.resources().ledger.networks }
 }
 
 /// Fails if an attach requests values that differ from the existing member's. Omitted values are not compared.

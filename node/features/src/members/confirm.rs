@@ -121,7 +121,7 @@ pub(super) async fn answer(
     let is_awaited = responder.send(&true);
     if is_concerned(&state) && member_state.is_some_and(|state| starts_handshake(state, is_awaited)) {
         let member = MemberKey::new(&from, key.0, &key.1);
-        handle.change(move |local| local.desired.remove_recent_member(&member)).await.ok()?;
+        handle.change(move |local| local.remove_recent_member(&member)).await.ok()?;
     }
     Some(())
 }

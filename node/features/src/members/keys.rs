@@ -120,7 +120,7 @@ impl KeyRotation {
         // Refuse the rotation if a host is restarting or dead: it cannot confirm the key, but its containers may still
         // be running.
         let mut hosts = Vec::new();
-        for (host, h) in hosts_in(&local.gossiped, &local.here.host, entry.network) {
+        for (host, h) in hosts_in(local.gossiped(), &local.here.host, entry.network) {
             match h.liveness {
                 Liveness::Alive | Liveness::Suspect if !silent.contains(host) => hosts.push(host.clone()),
                 Liveness::Expired => {}
@@ -150,7 +150,7 @@ impl KeyRotation {
         let keys = self.clone();
         self.handle
             .change(move |local| {
-                let (status, current) = (local.kernel.clone(), local.desired.target.revision);
+                let (status, current) = (local.kernel().clone(), local.desired().target.revision);
                 let is_installed = |member: &MemberId, revision: &mut Option<u64>| {
                     *revision.get_or_insert(current) <= status.revision && !status.failed.contains_key(member)
                 };

@@ -61,7 +61,7 @@ impl Starts {
 
     /// Call this in the change that makes a member ready.
     pub(super) fn follow(&self, local: &mut HostState, entry: &Entry) {
-        if reports_start_and_stop(&ReachableNames::of(local), &local.view, entry)
+        if reports_start_and_stop(&ReachableNames::of(local), local.view(), entry)
             && self.0.send(entry.clone()).is_ok()
         {
             local.journal_mut().set_silent(&entry.member, true);

@@ -102,7 +102,7 @@ fn ordinal_round(local: &mut HostState, member: &MemberId, ordinal: u32, attempt
     // The last holder may be on a dead host, and has to lose if that returns.
     let claimed = Some((entry.app, &entry.process, ordinal));
     entry.counter =
-        entry.counter.min(local.resources.claim_counter(&local.view, entry.network, None, claimed));
+        entry.counter.min(local.resources().claim_counter(local.view(), entry.network, None, claimed));
     entry.ordinal = Some(ordinal);
     entry.ordinal_chosen = true;
     local.change_entry(entry);
@@ -110,7 +110,7 @@ fn ordinal_round(local: &mut HostState, member: &MemberId, ordinal: u32, attempt
 }
 
 fn replace_resources(local: &mut HostState, old: Entry, address: Option<Ipv4Addr>, ordinal: Option<u32>) {
-    let counter = local.resources.claim_counter(&local.view, old.network, address, None);
+    let counter = local.resources().claim_counter(local.view(), old.network, address, None);
     let (network, Entry { container, process, .. }) = (old.network(), &old);
     if let Some(address) = address {
         let what = format!("{container} in {network}: address changed from {} to {address}", old.address);

@@ -214,7 +214,7 @@ impl<K: Kernel> Recovery<K> {
 
 /// The hosts that may be asked for this host's members.
 fn askable_hosts(local: &HostState) -> impl Iterator<Item = HostId> {
-    let hosts = local.live_hosts().filter(|(_, host)| local.gossiped.complete && !host.is_limited());
+    let hosts = local.live_hosts().filter(|(_, host)| local.gossiped().complete && !host.is_limited());
     hosts.map(|(host, _)| host.clone())
 }
 
@@ -226,11 +226,11 @@ fn rebuild_entry(
     found: FoundInterface,
 ) -> Entry {
     let own = local.own_host().and_then(|h| h.records.networks.get(&network));
-    let claim = local.resources.ledger.networks.get(network).or_else(|| own.or(saved).cloned());
+    let claim = local.resources().ledger.networks.get(network).or_else(|| own.or(saved).cloned());
     // No other host has the record of a network that only this host used, so rebuild the record from the member's
     // interface.
     let claim = claim.unwrap_or_else(|| {
-        let (counter, vni) = (local.resources.ledger.next_counter(), vni_candidate(network, 0));
+        let (counter, vni) = (local.resources().ledger.next_counter(), vni_candidate(network, 0));
         NetworkRecord::new(counter, vni, found.subnet.unwrap_or(DEFAULT_SUBNET))
     });
     Entry {

@@ -32,7 +32,7 @@ pub(super) fn reserve_address(
     if let Some(reason) = check_accepts_members(local, network, attempt)? {
         return Err(Blocked::retry(local, reason));
     }
-    let known = local.resources.ledger.networks.get(network).map(|record| record.subnet);
+    let known = local.resources().ledger.networks.get(network).map(|record| record.subnet);
     let requirements = Requirements {
         network,
         subnet: known
@@ -68,7 +68,7 @@ pub(super) fn reserve_address(
         private_key,
         ports: Vec::new(),
         state: MemberState::Joining,
-        counter: local.resources.claim_counter(&local.view, network, Some(address), None),
+        counter: local.resources().claim_counter(local.view(), network, Some(address), None),
         endpoint: Some(RuntimeEndpoint::Reserved),
         resolv_conf: None,
         container_id: None,
@@ -108,7 +108,7 @@ pub(super) fn bind_endpoint(
     let endpoint = RuntimeEndpoint::Created { id: binding.endpoint, sandbox: binding.sandbox };
     let mut entry = Entry { endpoint: Some(endpoint), ..entry };
     // Until the watcher can ask Docker whether the container has a health check.
-    entry.discovery.starting = reports_start_and_stop(&ReachableNames::of(local), &local.view, &entry);
+    entry.discovery.starting = reports_start_and_stop(&ReachableNames::of(local), local.view(), &entry);
     local.change_entry(entry.clone());
     Ok(entry)
 }
@@ -137,7 +137,7 @@ fn identified(local: &mut HostState, entry: &Entry, spec: MemberSpec, attempt: &
     let app = spec.app.id(entry.network);
     // During a partition, each side considers the other dead. The ordinal of a member on a dead host is therefore
     // taken over only if the user explicitly requested it.
-    let claims = local.resources.ledger.claims(entry.network);
+    let claims = local.resources().ledger.claims(entry.network);
     let is_on_dead_host = |ordinal: &u32| {
         let claims = claims.ordinal_claims(app, &spec.process, *ordinal);
         claims.iter().any(|c| c.is_dead && c.state != ClaimState::Released)

@@ -126,7 +126,7 @@ pub(super) async fn coordinate(
     request: AllocationRequest,
 ) -> Option<AllocationResponse> {
     let respond = move |local: &mut HostState| {
-        let mut allocator = local.resources.allocator(request.network(), &local.view, local.now);
+        let mut allocator = local.allocator(request.network());
         let response = allocator.handle_request(&from, &request, &mut rand::rng());
         tracing::debug!(%from, ?request, ?response, "allocation");
         response
@@ -140,13 +140,13 @@ pub(crate) fn allocate(
     requirements: &Requirements,
     attempt: &mut Attempt,
 ) -> Round<Allocation> {
-    limit::check(&local.here, &local.view, requirements.network)?;
-    if local.here.limit.is_set() && local.resources.ledger.networks.get(requirements.network).is_none() {
+    limit::check(&local.here, local.view(), requirements.network)?;
+    if local.here.limit.is_set() && local.resources().ledger.networks.get(requirements.network).is_none() {
         return Err(Error::not_found("the network does not exist, and a limited host cannot create one")
             .hint("run `warren network create` on a host without a limit")
             .into());
     }
-    let mut allocator = local.resources.allocator(requirements.network, &local.view, local.now);
+    let mut allocator = local.allocator(requirements.network);
     match allocator.allocate(requirements, attempt, &mut rand::rng()) {
         Next::Have(allocation) => Ok(allocation),
         Next::Ask(requests) => Err(Blocked::Ask(requests)),
@@ -173,7 +173,7 @@ fn describe(
     ResourceHolder { host, member }: &ResourceHolder,
 ) -> Option<String> {
     let member = member.as_ref()?;
-    let record = local.view.hosts.get(host)?.records.members.get(&(network, member.clone()))?;
+    let record = local.view().hosts.get(host)?.records.members.get(&(network, member.clone()))?;
     let own = local.journal.get(member).map(|entry| entry.container.as_str());
     let app = IdOrName::new(record.app, record.app_name.clone());
     let who = match own.or(record.discovery.aliases.first().map(Name::as_str)) {

@@ -20,7 +20,7 @@ pub(super) fn check_creation(local: &HostState, network: NetworkId) -> Result<()
         return Ok(());
     }
 
-    let others = hosts_with_room(&local.view);
+    let others = hosts_with_room(local.view());
     let way_out = match others.is_empty() {
         true => "all live hosts have, so add a host".to_owned(),
         false => format!(

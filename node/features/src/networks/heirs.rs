@@ -66,7 +66,7 @@ pub(super) async fn keep_networks(handle: Handle) -> Result<(), Error> {
 impl Succession {
     fn updated(mut self, local: &mut HostState) -> Succession {
         if !local.here.limit.is_set() {
-            self.find_orphans(local.gossiped.clone(), local.now);
+            self.find_orphans(local.gossiped().clone(), local.now);
         }
         if local.is_joined() {
             // A withdrawn guest or forward on an old disk would bring its removed network back.
@@ -113,7 +113,7 @@ impl Succession {
     fn adopt_orphans(&mut self, local: &mut HostState) {
         self.orphans.retain(|network, orphan| {
             let is_removed = local.journal.host.removals.networks.get(network) == Some(orphan.record.counter);
-            let mut keepers = local.view.hosts_up().filter(|(_, host)| !host.is_limited());
+            let mut keepers = local.view().hosts_up().filter(|(_, host)| !host.is_limited());
             !is_removed && !keepers.any(|(_, host)| keeps_latest(host, *network, &orphan.record))
         });
         if self.orphans.is_empty() {
@@ -158,7 +158,7 @@ pub(super) fn has_keeper(view: &View, network: NetworkId) -> bool {
 
 /// Keeps a network that has settings and no keeper. They would end with its last member.
 pub(super) fn keep_settings(local: &mut HostState, network: NetworkId, record: NetworkRecord) {
-    if record.settings_counter() > 0 && !has_keeper(&local.view, network) {
+    if record.settings_counter() > 0 && !has_keeper(local.view(), network) {
         inherit(local, network, NetworkRecord { created: record.created.or(Some(false)), ..record });
     }
 }
@@ -199,7 +199,7 @@ fn hand_back(local: &mut HostState) {
         });
         drop(others);
 
-        if has_better_keeper && local.gossiped.is_conclusive() {
+        if has_better_keeper && local.gossiped().is_conclusive() {
             tracing::debug!(%network, "another host keeps the network again");
             local.journal_mut().stop_keeping(network);
         }
@@ -222,7 +222,7 @@ fn apply_removals(local: &mut HostState) {
             local.journal_mut().announce_removals().networks.undo(network);
             // The removal has crossed an attach, and its keepers may have let go.
             if let Some(record) =
-                local.resources.ledger.networks.get(network).filter(|record| record.counter == removed)
+                local.resources().ledger.networks.get(network).filter(|record| record.counter == removed)
             {
                 keep_settings(local, network, record);
             }

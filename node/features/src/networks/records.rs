@@ -47,9 +47,9 @@ pub(super) fn create_network(
     record.ipv6 |= ipv6;
     record.created = record.created.and(Some(true));
     // No host may see a new internal network without this setting, not even for a moment.
-    if change.internal == Some(true) && local.resources.ledger.networks.get(network).is_none() {
+    if change.internal == Some(true) && local.resources().ledger.networks.get(network).is_none() {
         record.internal =
-            Some(Toggle { counter: local.resources.ledger.setting_counter(&record), disabled: false });
+            Some(Toggle { counter: local.resources().ledger.setting_counter(&record), disabled: false });
     }
     if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
         let message = format!("{written} already has the subnet {}, not {subnet}", record.subnet);
@@ -62,7 +62,7 @@ pub(super) fn create_network(
     }
 
     report_creation(local, &written, &record);
-    if has_removal(&local.view, &local.journal, network) {
+    if has_removal(local.view(), &local.journal, network) {
         local.journal_mut().announce_removals().networks.undo(network);
     }
     local.journal_mut().host.inherited.remove(&network);
@@ -77,7 +77,7 @@ fn report_creation(local: &mut HostState, written: &IdOrName<NetworkId>, record:
         let ipv6 = if record.ipv6 { ", with IPv6" } else { "" };
         let what = format!("network {written} created: {}{internal}{ipv6}", record.subnet);
         local.events.add(EventKind::NetworkCreated, what);
-    } else if let Some(before) = local.resources.ledger.networks.get(network) {
+    } else if let Some(before) = local.resources().ledger.networks.get(network) {
         local.report_settings(network, &before, record);
     }
 }
@@ -109,15 +109,15 @@ pub fn is_ending(view: &View, journal: &Journal, network: NetworkId, record: &Ne
 /// The record of a network whose settings this host can change.
 pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Result<NetworkRecord, Error> {
     let network = written.id(&local.here.region);
-    limit::check(&local.here, &local.view, network)?;
+    limit::check(&local.here, local.view(), network)?;
     let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
     if let Some(record) = own.or(local.journal.created_networks().get(&network)) {
         return Ok(record.clone());
     }
 
-    let record = local.resources.ledger.networks.get(network);
+    let record = local.resources().ledger.networks.get(network);
     let record = record
-        .filter(|record| !is_ending(&local.view, &local.journal, network, record))
+        .filter(|record| !is_ending(local.view(), &local.journal, network, record))
         .ok_or_else(|| not_found(written))?;
     let obstacle = if local.here.limit.is_set() {
         "is limited"
@@ -144,7 +144,7 @@ pub(super) fn update_network(
 ) -> Result<(), Error> {
     let network = written.id(&local.here.region);
     let record = own_record(local, written)?;
-    let counter = local.resources.ledger.setting_counter(&record);
+    let counter = local.resources().ledger.setting_counter(&record);
     check_counter(local, written, counter)?;
     if change.internal == Some(false) && record.is_internal() && local.here.limit.is_set() {
         let message = format!("a limited host cannot open the internal network {written}");
@@ -204,7 +204,7 @@ pub(crate) fn with_forwarding(
 ) -> NetworkRecord {
     let Some(forward) = forward.filter(|forward| *forward != record.forwards()) else { return record };
     record.forwarding =
-        Some(Toggle { counter: local.resources.ledger.setting_counter(&record), disabled: !forward });
+        Some(Toggle { counter: local.resources().ledger.setting_counter(&record), disabled: !forward });
     replace_network_record(local, network, &record);
     local.report_forwarding(network, forward);
     record
@@ -212,14 +212,14 @@ pub(crate) fn with_forwarding(
 
 fn replace_network_record(local: &mut HostState, network: NetworkId, record: &NetworkRecord) {
     let own: Vec<Entry> = local.journal.live().filter(|e| e.network == network).cloned().collect();
-    let reaches_keeper = !own.is_empty() && has_live_keeper(&local.view, network);
+    let reaches_keeper = !own.is_empty() && has_live_keeper(local.view(), network);
     for entry in own {
         local.change_entry(Entry { claim: record.clone(), ..entry });
     }
 
     if local.journal.created_networks().contains_key(&network) {
         local.journal_mut().create_network(network, record.clone());
-    } else if !reaches_keeper && has_keeper(&local.view, network) {
+    } else if !reaches_keeper && has_keeper(local.view(), network) {
         // The keeper would miss this change.
         inherit(local, network, record.clone());
     }
@@ -231,9 +231,9 @@ pub fn new_subnet(
     network: &IdOrName<NetworkId>,
     occupied: impl Iterator<Item = IpNet>,
 ) -> Ipv4Net {
-    let hosts = nets_of_hosts(&local.view, &local.facts);
+    let hosts = nets_of_hosts(local.view(), &local.facts);
     let id = network.id(&local.here.region);
-    subnets::new_subnet(network, id, &local.resources.ledger.networks, occupied.chain(hosts))
+    subnets::new_subnet(network, id, &local.resources().ledger.networks, occupied.chain(hosts))
 }
 
 /// Fills in the record's name, if it is missing and the request referred to the network by name.

@@ -81,7 +81,7 @@ async fn ask_keeper(handle: &Handle, keeper: &HostId, request: &DropNetwork) -> 
 pub(super) async fn answer(handle: Handle, _: HostId, request: DropNetwork) -> Option<Result<(), String>> {
     let DropNetwork { network, counter } = request;
     let dropped = handle.change(move |local| {
-        check_unused_here(local, &local.resources.ledger.networks.written(network))
+        check_unused_here(local, &local.resources().ledger.networks.written(network))
             .map_err(|error| error.message)?;
         if local.journal.live().any(|entry| entry.network == network) {
             return Err("the network has a new member".to_owned());
@@ -98,13 +98,13 @@ pub(super) async fn answer(handle: Handle, _: HostId, request: DropNetwork) -> O
 /// Removes a network without members. Returns the counter of its claim, unless another host has already removed it.
 fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Result<Option<u64>, Error> {
     let network = written.id(&local.here.region);
-    limit::check(&local.here, &local.view, network)?;
+    limit::check(&local.here, local.view(), network)?;
     check_unused_here(local, written)?;
     check_empty(local, written)?;
 
     // A program may remove a network on each host on which it has created it.
     let was_created_here = local.journal_mut().take_removed_elsewhere(network);
-    let Some(record) = local.resources.ledger.networks.get(network) else {
+    let Some(record) = local.resources().ledger.networks.get(network) else {
         return if was_created_here { Ok(None) } else { Err(not_found(written)) };
     };
 
@@ -115,7 +115,7 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
             .hint("run the command there; if that host is gone for good, first run `warren hosts rm`"));
     }
 
-    if !is_ending(&local.view, &local.journal, network, &record) {
+    if !is_ending(local.view(), &local.journal, network, &record) {
         report_removal(local, network);
     }
 
@@ -128,19 +128,19 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
 }
 
 fn report_removal(local: &mut HostState, network: NetworkId) {
-    let written = local.resources.ledger.networks.written(network);
+    let written = local.resources().ledger.networks.written(network);
     local.events.add(EventKind::NetworkRemoved, format!("network {written} removed"));
 }
 
 /// Takes a network out of the runtimes of all hosts, unless somebody has created it or it has members.
 pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
-    let record = local.resources.ledger.networks.get(network);
+    let record = local.resources().ledger.networks.get(network);
     let has_only_settings = record.as_ref().is_some_and(|record| record.created == Some(false))
-        && local.view.hosts.values().all(|host| {
+        && local.view().hosts.values().all(|host| {
             !host.records.has_created(network)
                 && host.records.members_in(network).all(|(_, member)| member.state == MemberState::Released)
         });
-    if is_wanted(&local.view, network) && !has_only_settings {
+    if is_wanted(local.view(), network) && !has_only_settings {
         return;
     }
 
@@ -157,7 +157,7 @@ pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
 /// Stops publishing removals of networks that are in use again.
 pub(super) fn expire_removed_networks(local: &mut HostState) {
     let in_use: Vec<NetworkId> =
-        local.journal.removed_networks().filter(|network| local.view.is_in_use(*network)).collect();
+        local.journal.removed_networks().filter(|network| local.view().is_in_use(*network)).collect();
     for network in &in_use {
         local.journal_mut().drop_removed_network(*network);
     }
@@ -166,7 +166,7 @@ pub(super) fn expire_removed_networks(local: &mut HostState) {
 /// The other keepers that would not fetch this host's removal: early releases fetch none, and nobody asks a limited host.
 fn unreached_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
     let mut creators = Vec::new();
-    for (id, host) in local.view.remaining_hosts().filter(|(id, _)| **id != local.here.host) {
+    for (id, host) in local.view().remaining_hosts().filter(|(id, _)| **id != local.here.host) {
         if host.records.keeps(network) && (local.here.limit.is_set() || host.records.host.removals.is_none())
         {
             creators.push(id.clone());

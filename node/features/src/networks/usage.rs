@@ -27,12 +27,12 @@ pub(super) fn check_unused_here(local: &HostState, written: &IdOrName<NetworkId>
 
 pub(super) fn check_empty(local: &HostState, written: &IdOrName<NetworkId>) -> Result<(), Error> {
     let network = written.id(&local.here.region);
-    for (host, _, record) in local.view.members_in(network) {
+    for (host, _, record) in local.view().members_in(network) {
         if record.discovery.guest && record.state != MemberState::Released {
             return Err(used_by_guest(written, &record.process_type, host));
         }
     }
-    let live = local.view.members_in(network).filter(|(.., record)| record.state != MemberState::Released);
+    let live = local.view().members_in(network).filter(|(.., record)| record.state != MemberState::Released);
     let members = live.count();
     if members > 0 {
         return Err(Error::conflict(format!("{written} has {}", count(members, "member")))

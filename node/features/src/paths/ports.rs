@@ -165,7 +165,7 @@ impl PortProbes {
 
 /// Stores whether VXLAN reaches a host. Returns whether the pair has a remote host.
 fn choose_carrier(local: &mut HostState, id: HostId, probe: PortProbe) -> Option<bool> {
-    let (view, links) = (local.view.clone(), local.here.links.clone());
+    let (view, links) = (local.view().clone(), local.here.links.clone());
     let host = view.hosts.get(&id)?;
     let is_remote_pair = links.is_remote_pair(host);
     // The region's MTU never comes down to a limited host's, so VXLAN would depend on IP fragments for good.

@@ -133,7 +133,7 @@ impl<K: Kernel, S: Store + Clone, W: Wire + Clone> Joiner<K, S, W> {
 /// Takes over the records of a region that this host is about to join.
 fn adopt(local: &mut HostState, view: Arc<View>) -> Result<(), Error> {
     local.set_gossiped(view);
-    let others = projection::live_tunnel_endpoints(&local.gossiped, &local.here.host);
+    let others = projection::live_tunnel_endpoints(local.gossiped(), &local.here.host);
     if let Some(error) = projection::check_address_family(others, local.here.vtep.address)
         .filter(|_| !local.here.links.is_remote)
     {
@@ -177,7 +177,7 @@ fn yield_taken_addresses(local: &mut HostState) {
             format!("{container} in {network}: another host took {address} while this host was offline");
         tracing::warn!("{what}");
         local.events.add(EventKind::AddressLost, what);
-        let counter = local.resources.ledger.next_counter();
+        let counter = local.resources().ledger.next_counter();
         local.change_entry(Entry { counter, ..entry });
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn keep(handle: Handle, identity: Arc<Identity>) -> Result<(), 
 
 impl HostHistory {
     fn updated(mut self, local: &mut HostState, identity: &Identity) -> HostHistory {
-        let view = local.gossiped.clone();
+        let view = local.gossiped().clone();
         self.note_removals(local, &view);
         self.undo_removals(local, &view);
         self.note_absent(local, &view);
@@ -120,7 +120,7 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
     latest_first.sort_by_key(|(_, host)| Reverse(host.expires));
 
     for (position, (id, host)) in latest_first.into_iter().enumerate() {
-        let is_back = local.gossiped.hosts.get(id).is_some_and(|host| host.liveness.is_up());
+        let is_back = local.gossiped().hosts.get(id).is_some_and(|host| host.liveness.is_up());
         let is_revoked = identity.trust.current().revoked().contains_key(&host.key);
         let is_removed = local.journal.host.removals.hosts.get(id) >= Some(host.generation);
         let is_old = accepted_time_s(local).is_some_and(|now| now > host.expires + ABSENT_KEPT_S);
@@ -143,7 +143,7 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
 fn for_gossip(local: &HostState) -> RegionMemory {
     let removals = &local.journal.host.removals;
     let forgotten =
-        local.journal.host.absent.iter().filter(|(id, _)| !local.gossiped.hosts.contains_key(*id));
+        local.journal.host.absent.iter().filter(|(id, _)| !local.gossiped().hosts.contains_key(*id));
     RegionMemory {
         removed_hosts: removals.hosts.iter().map(|(host, generation)| (host.node_id(), generation)).collect(),
         removed_networks: removals.networks.iter().map(|(network, _)| *network).collect(),

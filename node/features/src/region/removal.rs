@@ -28,7 +28,7 @@ pub(super) fn remove_host(
     if let Some(reason) = local.not_joined() {
         return Err(Error::unavailable(reason));
     }
-    let view = local.gossiped.clone();
+    let view = local.gossiped().clone();
     if view.removed_hosts.contains_key(host) {
         return Ok(());
     }
@@ -100,7 +100,7 @@ pub(super) fn expire_removed_hosts(local: &mut HostState, is_leaving: bool) {
     if !local.is_joined() {
         return;
     }
-    let view = &local.gossiped;
+    let view = local.gossiped();
     let own = is_leaving.then(|| local.here.host.node_id());
     let is_needed = |node_id: &String, newest: u64| {
         if own.as_ref() == Some(node_id) {

@@ -97,7 +97,7 @@ fn estimated_bytes(host: &Host) -> usize {
 
 /// The region's records without the claims that this host rejects.
 pub(super) fn worth_saving(local: &HostState) -> Arc<gossip::View> {
-    local.resources.disputes.without_rivals(local.gossiped.clone())
+    local.resources().disputes.without_rivals(local.gossiped().clone())
 }
 
 #[cfg(test)]

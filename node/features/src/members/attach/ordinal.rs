@@ -27,14 +27,14 @@ impl OrdinalRequest {
     /// The counter of the member's claim. It beats a holder on a dead host, and lets a takeover wait behind a live one.
     pub(crate) fn counter(&self, local: &HostState, address: Option<Ipv4Addr>, ordinal: Option<u32>) -> u64 {
         let OrdinalRequirement { app, process, .. } = &self.wanted;
-        let claims = local.resources.ledger.claims(self.network);
+        let claims = local.resources().ledger.claims(self.network);
         let rivals = ordinal.map(|ordinal| claims.ordinal_claims(*app, process, ordinal)).unwrap_or_default();
         let waits = self.is_takeover
             && rivals
                 .iter()
-                .any(|claim| claim.state == ClaimState::Live && (!claim.is_dead || local.view.isolated));
+                .any(|claim| claim.state == ClaimState::Live && (!claim.is_dead || local.view().isolated));
 
         let claimed = ordinal.filter(|_| !waits).map(|ordinal| (*app, process, ordinal));
-        local.resources.claim_counter(&local.view, self.network, address, claimed)
+        local.resources().claim_counter(local.view(), self.network, address, claimed)
     }
 }

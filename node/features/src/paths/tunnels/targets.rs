@@ -47,9 +47,9 @@ pub(super) fn find(local: &HostState, closed: &ClosedPairs) -> TunnelTargets {
 
 fn add_pairs(local: &HostState, entry: &Entry, closed: &ClosedPairs, targets: &mut TunnelTargets) {
     // Only holders: at any other member's address, its replacement would answer.
-    let holders = local.resources.ledger.claims(entry.network).holders();
+    let holders = local.resources().ledger.claims(entry.network).holders();
     for holder in holders.filter(|holder| holder.host != local.here.host) {
-        let Some(host) = local.view.hosts.get(&holder.host) else { continue };
+        let Some(host) = local.view().hosts.get(&holder.host) else { continue };
         let record = host.records.members.get(&(entry.network, holder.member.clone()));
         let Some(record) = record.filter(|record| record.state == MemberState::Ready) else { continue };
 
