@@ -46,7 +46,7 @@ impl Progress {
 
     fn line(&self, share: f64, since: Duration, detail: &str) -> String {
         let filled = (share * 30.0) as usize;
-        let left = since.as_secs_f64() * (1.0 / share.max(1e-9) - 1.0);
+        let left = since.as_secs_f64() * (1.0 / share.clamp(1e-9, 1.0) - 1.0);
         let (bar, rest) = ("=".repeat(filled.min(30)), " ".repeat(30 - filled.min(30)));
         format!("{} [{bar}{rest}] {detail}, {left:.0} s left", self.what)
     }
