@@ -118,6 +118,8 @@ impl<K: Kernel, S: Store + Clone, W: Wire + Clone> Joiner<K, S, W> {
         let is_alone = self.seeds.is_empty() && view.hosts.len() <= 1;
         let is_known = view.complete && view.hosts_up().any(|(host, _)| *host != handle.host);
         handle.change(|local| adopt(local, view)).await??;
+        let key = self.config.identity.key().verifying_key();
+        handle.change(move |local| rollback::restore_published(local, key)).await?;
         if is_alone || is_known {
             self.recovery.clone().recover(Vec::new()).await?;
         }
@@ -144,8 +146,6 @@ fn adopt(local: &mut HostState, view: Arc<View>) -> Result<(), Error> {
     for (node_id, generation) in removed.into_iter().flatten() {
         local.journal_mut().host.removed_hosts.insert(node_id, generation);
     }
-
-    rollback::restore_published(local);
     Ok(())
 }
 

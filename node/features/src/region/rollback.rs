@@ -2,13 +2,19 @@
 
 use gossip::id::NetworkId;
 use gossip::record::NetworkRecord;
+use gossip::trust::key::VerifyingKey;
 use node_state::host::HostState;
 use node_state::host::allocation::networks::with_settings_of;
 
 /// Call this while the view has the records of this host's last generation, and before the next is published. Heirs would
 /// repair the same, but only after a boot has started containers in a network that is no longer internal.
-pub(super) fn restore_published(local: &mut HostState) {
+pub(super) fn restore_published(local: &mut HostState, own_key: VerifyingKey) {
     let Some(published) = local.own_host().map(|own| own.records.clone()) else { return };
+    // The networks of a former machine with this name have heirs, and may be outside of this host's limit.
+    if published.seal.as_ref().and_then(|seal| seal.key()) != Some(own_key) {
+        return;
+    }
+
     for (network, record) in published.networks.iter().filter(|(network, _)| published.keeps(**network)) {
         restore_network(
             local,
