@@ -18,7 +18,6 @@ pub(crate) mod paths;
 pub(crate) mod pending;
 pub(crate) mod program;
 pub(crate) mod progress;
-pub(crate) mod region_name;
 pub(crate) mod reset;
 pub(crate) mod routes;
 pub(crate) mod runtimes;

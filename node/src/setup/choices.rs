@@ -1,5 +1,7 @@
 //! The settings and the certificate of a host, from the arguments of `warren up` and from what the host has already.
 
+mod region_name;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use gossip::Limit;
@@ -17,7 +19,6 @@ use node_state::error::Error;
 
 use super::config_document::ConfigDocument;
 use super::pending::PendingStep;
-use super::region_name;
 
 #[derive(Debug, clap::Args)]
 pub struct Choices {
