@@ -22,7 +22,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{self, Instant};
 
 use crate::id::{HostId, Region};
@@ -32,7 +32,7 @@ use crate::transport::queue::Queue;
 use crate::transport::spread;
 use crate::transport::wire::{
     Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame,
-    Rejection, Request, RequestError, Wire,
+    Rejection, Request, RequestError, STREAMS_MAX, Wire,
 };
 use crate::trust::identity::Identity;
 use crate::trust::statement::Revocation;
@@ -120,6 +120,7 @@ impl MemoryNetwork {
             envelopes: Queue::new(WAITING_MAX),
             frames: Queue::patient(FRAMES_WAITING_MAX),
             questions: Queue::new(WAITING_MAX),
+            streams: Mutex::default(),
 
             counters: Arc::default(),
             identity: OnceLock::new(),
@@ -230,6 +231,8 @@ struct Agent {
     envelopes: Queue<ReceivedEnvelope>,
     frames: Queue<ReceivedFrame>,
     questions: Queue<Request>,
+    /// The free streams to each host.
+    streams: Mutex<BTreeMap<SocketAddr, Arc<Semaphore>>>,
 
     counters: Arc<Counters>,
     /// If unset, the agent does not reject revoked hosts.
@@ -237,6 +240,14 @@ struct Agent {
 }
 
 impl Agent {
+    fn streams_to(&self, address: SocketAddr) -> Arc<Semaphore> {
+        self.streams
+            .lock()
+            .entry(address)
+            .or_insert_with(|| Arc::new(Semaphore::new(STREAMS_MAX as usize)))
+            .clone()
+    }
+
     fn close(&self) {
         self.envelopes.close();
         self.frames.close();
@@ -378,6 +389,8 @@ impl Wire for MemoryWire {
         if body.len() > MESSAGE_BYTES_MAX {
             return Err(RequestError::TooLong(body.len()));
         }
+
+        let _stream = self.agent.streams_to(to).acquire_owned().await;
         let from = self.agent.address;
         self.agent.counters.message("out", "request", body.len());
         let bytes = body.len();

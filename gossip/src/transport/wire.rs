@@ -25,6 +25,9 @@ pub const FRAME_BYTES_MAX: usize = 40_000;
 /// Longest response in bytes. It must be large enough for a snapshot page, even if the last host on that page has the
 /// maximum number of records.
 pub const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How many requests to one host are open at a time; the others wait. quinn allocates state for this many streams of each
+/// kind on every connection.
+pub(crate) const STREAMS_MAX: u32 = 48;
 
 /// One message of a gossip round, opaque to the transport.
 #[derive(Debug)]

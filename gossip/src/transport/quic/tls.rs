@@ -18,7 +18,7 @@ use rustls::{ClientConfig, ConfigBuilder};
 
 use super::QuicError;
 use super::verifier::{JOIN_ALPN, Presenter, RegionVerifier, Trusted, provider};
-use crate::transport::wire::MESSAGE_BYTES_MAX;
+use crate::transport::wire::{MESSAGE_BYTES_MAX, STREAMS_MAX};
 use crate::trust::certificate::CertificateHash;
 use crate::trust::identity::Identity;
 
@@ -28,8 +28,6 @@ const ALPN: &[u8] = b"warren/1";
 const IDLE_TIMEOUT_MS: u32 = 15 * 60_000;
 /// Initial congestion window. A new connection must carry the digest of a thousand hosts, about 30 kB, in one flight.
 const INITIAL_WINDOW_BYTES: u64 = 128 * 1024;
-/// quinn allocates state for this many streams of each kind on every connection.
-const STREAMS_MAX: u32 = 48;
 const RECEIVE_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_ID_BYTES: usize = 8;
 
