@@ -164,6 +164,8 @@ fn responses_match_the_openapi_description() {
         ("DELETE", &"/v1/guests/alice".to_owned(), Value::Null, 204),
         ("DELETE", &member, Value::Null, 204),
         ("PUT", &member, attach, 200),
+        ("POST", &"/v1/state/save".to_owned(), Value::Null, 200),
+        ("POST", &"/v1/state/forget-lost".to_owned(), Value::Null, 200),
         ("POST", &"/v1/rotate-keys".to_owned(), json!({ "member": "c-a" }), 200),
         ("POST", &"/v1/drain/c-a".to_owned(), json!({ "draining": true }), 200),
         ("POST", &"/v1/drains".to_owned(), json!({ "containers": ["c-a"], "draining": true }), 200),
