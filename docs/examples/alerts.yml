@@ -9,9 +9,10 @@ groups:
         annotations:
           summary: "The agent at {{ $labels.instance }} does not respond."
           description: "Run `systemctl status warren` on that host."
-      # Covers every problem of `warren status`. Without the matcher, it covers all warnings too.
+      # Covers every problem of `warren status`, and connections that keep failing. Denied ones have their own alert.
+      # Without the matchers, it covers all warnings too.
       - alert: WarrenFinding
-        expr: warren_findings{severity="problem"}
+        expr: warren_findings{severity="problem"} or warren_findings{code=~"connections-.*", code!="connections-denied"}
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -73,10 +74,7 @@ groups:
           description: "Find the port with `warren map {{ $labels.network }}`, and check that the app listens on it."
       # Several hosts report each of these warnings, so they share one alert.
       - alert: WarrenAppFinding
-        expr: >-
-          count by (code) (warren_findings{code=~"connections-.*|name-missing|subnet-full", code!~"connections-(denied|refused)"})
-          or (count by (code) (warren_findings{code="connections-refused"})
-          unless on () ALERTS{alertname="WarrenConnectionsRefused"})
+        expr: count by (code) (warren_findings{code=~"name-missing|subnet-full"})
         for: 2m
         labels: { severity: warning }
         annotations:
