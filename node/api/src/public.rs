@@ -104,7 +104,9 @@ pub(super) async fn metrics(
 /// All other clients get OpenMetrics, as from every release.
 fn prefers_text_format(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    accepted.starts_with("text/plain") && !accepted.contains("openmetrics")
+    accepted.starts_with("text/plain")
+        && accepted.contains("version=0.0.4")
+        && !accepted.contains("openmetrics")
 }
 
 /// How long the event loop may be busy before the agent counts as stuck.

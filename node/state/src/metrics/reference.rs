@@ -18,7 +18,7 @@ curl http://127.0.0.1:9479/metrics
 `warren metrics` prints them too. The [monitoring guide](../guides/monitoring.md) has alert rules.
 
 `promtool check metrics` reads only Prometheus's older text format. For that, run `warren metrics --prometheus`, or send
-`Accept: text/plain`.
+`Accept: text/plain; version=0.0.4`.
 
 | metric | type | |
 |---|---|---|

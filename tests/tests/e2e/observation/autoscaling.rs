@@ -179,7 +179,11 @@ fn promtool_accepts_the_metrics_and_a_denied_client_raises_one_alert() {
 
     for host in &hosts {
         host.shell("warren metrics --prometheus | promtool check metrics").ok();
-        host.shell("curl -sH Accept:text/plain 127.0.0.1:9479/metrics | promtool check metrics").ok();
+        host.shell(
+            "curl -sH 'Accept: text/plain; version=0.0.4' 127.0.0.1:9479/metrics | promtool check metrics",
+        )
+        .ok();
+        host.shell("curl -sH 'Accept: text/plain' 127.0.0.1:9479/metrics | grep -x '# EOF'").ok();
         host.shell("warren metrics | grep -x '# TYPE warren_dns_queries counter'").ok();
     }
     let known = b.shell("curl -s 127.0.0.1:9090/api/v1/metadata").json();
@@ -188,7 +192,8 @@ fn promtool_accepts_the_metrics_and_a_denied_client_raises_one_alert() {
     // The denied client hides no other fault of the same app.
     a.shell("warren allow web db:81").ok();
     let _faults = ["http://db:81/", "http://cache/"].map(|url| load(a, &web.container, 1, url));
-    holds(b, "count(ALERTS{alertname='WarrenAppFinding',code=~'connections-refused|name-missing'}) == 2");
+    holds(b, "ALERTS{alertname='WarrenFinding',code='connections-refused',instance!=''}");
+    holds(b, "ALERTS{alertname='WarrenAppFinding',code='name-missing'}");
 }
 
 fn the_examples_use_metrics_that_exist(host: &Host) {
