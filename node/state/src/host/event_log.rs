@@ -22,6 +22,8 @@ const NAMED_MAX: usize = 8;
 #[derive(PartialEq)]
 enum EventGroup {
     Access,
+    /// One token can admit a thousand ephemeral hosts.
+    Admission,
     Remote,
     Other,
 }
@@ -29,6 +31,7 @@ enum EventGroup {
 impl EventGroup {
     fn of(event: &Event) -> EventGroup {
         match event.kind {
+            EventKind::HostAdmitted => EventGroup::Admission,
             EventKind::RemoteChange => EventGroup::Remote,
             _ if event.changes_access() => EventGroup::Access,
             _ => EventGroup::Other,
@@ -157,6 +160,7 @@ mod tests {
         for _ in 0..2 * EVENTS_MAX {
             events.add(EventKind::KeyRotated, String::new());
             events.add(EventKind::NetworkRemoved, String::new());
+            events.add(EventKind::HostAdmitted, String::new());
             events.add_remote("b".parse().unwrap(), "root".to_owned(), String::new());
         }
         assert_eq!(events.log()[0].detail, "first");
@@ -165,7 +169,7 @@ mod tests {
             events.add(EventKind::GuestAdded, String::new());
         }
         assert_ne!(events.log()[0].detail, "first");
-        assert_eq!(events.log().len(), 3 * EVENTS_MAX);
+        assert_eq!(events.log().len(), 4 * EVENTS_MAX);
     }
 
     #[tokio::test(start_paused = true)]
