@@ -97,7 +97,9 @@ fn check_whole(config: &Config) -> Result<(), Error> {
     let identity = certificates::load(config)?;
     certificates::authority(&config.state_dir, None, &identity.trust.current())?;
 
-    if let Some(file) = damaged_files(&config.state_dir).first() {
+    // No backup has the members.
+    let members = config.state_dir.join("members");
+    if let Some(file) = damaged_files(&config.state_dir).iter().find(|file| !file.starts_with(&members)) {
         return Err(Error::failed(format!(
             "the agent could not read {}, so the backup would lack it",
             file.display()

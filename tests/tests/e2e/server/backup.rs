@@ -29,7 +29,10 @@ fn only_root_reads_a_backup_and_a_failure_keeps_the_last() {
     server
         .run("rm small/rest; echo '{' >/var/lib/warren/guests.json; warren backup small/last")
         .refused(1, &["guests.json"]);
-    server.run("cmp piped small/last && rm /var/lib/warren/guests.json").ok();
+    server.run("mv /var/lib/warren/guests.json /var/lib/warren/guests.damaged").ok();
+    server.run("warren backup small/last").refused(1, &["guests.damaged"]);
+    server.run("cmp piped small/last && mv /var/lib/warren/guests.damaged /var/lib/warren/members").ok();
+    server.run("warren backup without-members && rm /var/lib/warren/members/guests.damaged").ok();
 
     // The whole state is lost under a running container.
     server.run("systemctl stop warren.socket warren && warren backup stopped && rm -r /var/lib/warren").ok();
