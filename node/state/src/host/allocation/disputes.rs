@@ -152,7 +152,6 @@ impl Disputes {
     fn begin_period(&mut self, now: Instant) {
         let (_, sample) = std::mem::replace(&mut self.sample, (now, self.view.clone()));
         let liveness = |host: &HostId| self.view.hosts.get(host).map_or(Liveness::Expired, |h| h.liveness);
-        self.seen_by.retain(|host, _| liveness(host) != Liveness::Expired);
         for (id, host) in &sample.hosts {
             if (host.liveness, liveness(id)) == (Liveness::Alive, Liveness::Alive) {
                 self.seen_by.insert(id.clone(), sample.clone());
@@ -181,6 +180,12 @@ impl Disputes {
         let before = std::mem::replace(&mut self.view, view.clone());
         self.late_claims.retain(|dispute| dispute.counters(&self.view).is_some());
         for change in view.host_changes_since(&before) {
+            // A removed host may be back within a period, and its old claims then look new. If they counted as late, it
+            // and a host that it takes for late would lower their counters in turn.
+            if change.new.is_none_or(|host| host.liveness == Liveness::Expired) {
+                self.seen_by.remove(change.host);
+            }
+
             self.check_members(&change, &before, ledger);
             self.check_subnets(&change, ledger);
         }

@@ -1,4 +1,4 @@
-use gossip::Liveness::{Alive, Dead};
+use gossip::Liveness::{Alive, Dead, Expired};
 
 use super::*;
 use crate::host::allocation::ViewChanges;
@@ -106,6 +106,14 @@ fn a_host_gains_nothing_by_a_short_absence() {
     agent.wait(100);
     agent.receive(region(victim(), &[thief()]));
     assert_eq!(agent.holder(), Some("v"));
+}
+
+#[test]
+fn the_claims_of_a_removed_host_are_not_late_when_it_returns_at_once() {
+    let mut agent = TestAgent::established("v");
+    agent.receive(view(&[("v", Alive, &[victim()]), ("a", Expired, &[]), ("w", Alive, &[])]));
+    agent.receive(region(victim(), &[thief()]));
+    assert_eq!(agent.disputes.counter_to_win(&victim().member), None);
 }
 
 #[test]
