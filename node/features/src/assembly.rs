@@ -146,6 +146,9 @@ where
     if let Some(revocation) = identity.revocation() {
         region::expel(&mut local, &revocation);
     }
+    if region::was_revocation_interrupted(&gossip, local.gossiped()) {
+        local.distrust_unknown_peers();
+    }
     let listeners = dns.context();
     let missing_names = dns.missing_names();
     let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));

@@ -36,7 +36,7 @@ pub use confirm_revocation::RevocationSpread;
 pub use findings::{not_ready, seeds_unreachable};
 pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
-pub(crate) use revocation::expel;
+pub(crate) use revocation::{expel, was_revocation_interrupted};
 
 use crate::access;
 use crate::certificates::HostNames;

@@ -38,6 +38,14 @@ pub(super) async fn wait_until_revoked(handle: &Handle, identity: &Identity) -> 
     }
 }
 
+/// Whether the saved records have a revoked host. The last agent may then have ended before it removed that host's peers.
+/// `restored` is the view of those records, which leaves revoked hosts out.
+pub(crate) fn was_revocation_interrupted(config: &gossip::Config, restored: &View) -> bool {
+    let trust = config.identity.trust.current();
+    let mut left_out = config.known_hosts.iter().filter(|known| !restored.hosts.contains_key(&known.host));
+    left_out.any(|known| trust.revoked().values().any(|revocation| revocation.host == known.host))
+}
+
 /// Takes a revoked host out of the region.
 pub(crate) fn expel(local: &mut HostState, revocation: &Revocation) {
     let since = rfc3339(u64::try_from(revocation.at).unwrap_or(0) * 1000, UtcOffset::UTC);
