@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
-use hickory_proto::rr::{Name, RData, RecordType};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 use netplumb::state::NetnsRef;
 use node::dns::DnsSockets;
 use parking_lot::Mutex;
@@ -33,32 +33,45 @@ pub struct AddressReply {
 impl AddressQuery {
     /// Fails if the text is no DNS name.
     pub fn new(name: &str) -> anyhow::Result<AddressQuery> {
-        let mut message = Message::new(1, MessageType::Query, OpCode::Query);
-        message.add_query(Query::query(Name::from_ascii(name)?, RecordType::A));
-        Ok(AddressQuery(message.to_vec()?))
+        Ok(AddressQuery(encode(Name::from_ascii(name)?, RecordType::A)?))
     }
+}
+
+fn encode(name: Name, kind: RecordType) -> anyhow::Result<Vec<u8>> {
+    let mut message = Message::new(1, MessageType::Query, OpCode::Query);
+    message.add_query(Query::query(name, kind));
+    Ok(message.to_vec()?)
 }
 
 impl NameServers {
     /// Asks a container's name server. None if there is no valid reply.
     pub fn ask(&self, netns: &NetnsRef, query: &AddressQuery) -> Option<AddressReply> {
-        let scope =
-            self.0.lock().get(&netns.cookie).filter(|scopes| scopes.has_changed().is_ok())?.borrow().clone();
-        let mut bytes = Vec::new();
-        let Outcome::Reply { .. } =
-            resolver::answer(&query.0, &scope, Transport::Tcp, &mut rand::rng(), &mut bytes)
-        else {
-            return None;
-        };
-
         let mut reply = AddressReply::default();
-        for record in Message::from_vec(&bytes).ok()?.answers {
+        for record in self.answers(netns, &query.0)? {
             if let RData::A(address) = record.data {
                 reply.addresses.push(address.0);
                 reply.ttl = Duration::from_secs(record.ttl.into());
             }
         }
         Some(reply)
+    }
+
+    /// Whether a container's name server has a name for an address.
+    pub fn has_name_for(&self, netns: &NetnsRef, address: Ipv4Addr) -> anyhow::Result<bool> {
+        let query = encode(Name::from(address), RecordType::PTR)?;
+        Ok(self.answers(netns, &query).is_some_and(|answers| !answers.is_empty()))
+    }
+
+    fn answers(&self, netns: &NetnsRef, query: &[u8]) -> Option<Vec<Record>> {
+        let scope =
+            self.0.lock().get(&netns.cookie).filter(|scopes| scopes.has_changed().is_ok())?.borrow().clone();
+        let mut bytes = Vec::new();
+        let Outcome::Reply { .. } =
+            resolver::answer(query, &scope, Transport::Tcp, &mut rand::rng(), &mut bytes)
+        else {
+            return None;
+        };
+        Some(Message::from_vec(&bytes).ok()?.answers)
     }
 }
 

@@ -35,7 +35,8 @@ pub fn check(cluster: &Cluster) -> anyhow::Result<()> {
         let Some(client) = own.choose(&mut rand::rng()) else { continue };
         let Some(server) = members.values().choose(&mut rand::rng()) else { continue };
         let asker = Asker { host, state: &state, client };
-        asker.check_names(&server.entry).with_context(|| format!("{} on {}", client.member, host.label()))?;
+        let checked = asker.check_names(&server.entry).and_then(|()| asker.check_reverse_names());
+        checked.with_context(|| format!("{} on {}", client.member, host.label()))?;
     }
     Ok(())
 }
@@ -75,6 +76,23 @@ impl Asker<'_> {
                 "it resolves any.{by_type}, which is in another network"
             );
             ensure!(self.can_use(address), "any.{by_type} resolves to {address}, which its balancer lacks");
+        }
+        Ok(())
+    }
+
+    /// An address that a name leads to has a name, and one that nobody holds has none.
+    fn check_reverse_names(&self) -> anyhow::Result<()> {
+        let network = self.client.network;
+        let records = self.state.view.members_in(network);
+        let Some((.., record)) = records.choose(&mut rand::rng()) else { return Ok(()) };
+        let address = record.address;
+
+        if self.host.name_servers.has_name_for(&self.client.netns, address)? {
+            let holders = address_holders(&self.state.view, |of| *of == network);
+            ensure!(holders.contains_key(&(network, address)), "the free address {address} has a name");
+        } else {
+            let zone = served_names(self.state.zones.get(&network).context("it has no zone")?);
+            ensure!(!zone.values().any(|listed| listed.contains(&address)), "{address} has no name");
         }
         Ok(())
     }
