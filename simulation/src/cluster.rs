@@ -423,6 +423,7 @@ impl Cluster {
         self.features(host)?.region.remove_host(id.clone(), false).await?;
 
         // A removal releases the host's members, even if they still run.
+        self.hosts[dead].removed_at = Some(Instant::now());
         self.model.forget_paths(dead);
         self.last_contact.retain(|(_, other), _| *other != dead);
         let members = &self.model.members;

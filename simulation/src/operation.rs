@@ -160,6 +160,8 @@ pub enum Operation {
     ExpectWithoutRules(usize),
     /// Checks the number of members of a network.
     ExpectMembers(usize, usize),
+    /// Checks that every agent knows a host that keeps a network.
+    ExpectNetwork(usize),
     /// Checks that no agent lists a network.
     ExpectNoNetwork(usize),
     /// Checks how many attaches have failed since the start.
@@ -348,6 +350,7 @@ impl Operation {
                 | Operation::ExpectMembers(..)
                 | Operation::ExpectFailedAttaches(_)
                 | Operation::ExpectWithoutRules(_)
+                | Operation::ExpectNetwork(_)
                 | Operation::ExpectNoNetwork(_)
                 | Operation::ExpectChosenAddress(_)
                 | Operation::ExpectNoMoves

@@ -95,6 +95,8 @@ pub struct Host {
     pub(super) drops_pushes: Arc<AtomicBool>,
     /// When the agent last woke from a pause.
     pub resumed_at: Option<Instant>,
+    /// When an operator has last removed it.
+    pub removed_at: Option<Instant>,
     pub(super) pause: PauseSwitch,
     /// The kernel's notable operations.
     pub kernel_log: Arc<Mutex<KernelLog>>,
@@ -282,6 +284,7 @@ impl Host {
             config,
             drops_pushes: Arc::default(),
             resumed_at: None,
+            removed_at: None,
             pause: PauseSwitch::default(),
             kernel_log: Arc::default(),
             has_drifted: false,

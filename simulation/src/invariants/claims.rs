@@ -64,7 +64,10 @@ fn check_distinct(
     (old_id, old): (&MemberId, &ExpectedMember),
 ) -> anyhow::Result<()> {
     let (a, b) = (&new.entry, &old.entry);
-    if a.network != b.network {
+    // A removal frees the resources of a host until it returns.
+    let is_removed =
+        cluster.hosts[old.host].removed_at.is_some_and(|at| cluster.hosts[old.host].was_dead_at(at));
+    if a.network != b.network || is_removed {
         return Ok(());
     }
     let host = |member: &ExpectedMember| cluster.hosts[member.host].label();

@@ -27,6 +27,7 @@ impl Operation {
             | SetRuleMode(_, network, _)
             | WithdrawRule(_, network)
             | ExpectMembers(network, _)
+            | ExpectNetwork(network)
             | ExpectNoNetwork(network) => {
                 ensure!(network < NETWORKS_MAX, "there is no network {network} among {NETWORKS_MAX}");
             }
@@ -119,6 +120,7 @@ impl Operation {
             | ExpectFailedAttaches(_)
             | ExpectNoMoves
             | ExpectMoves(_)
+            | ExpectNetwork(_)
             | ExpectKeyChanges(_) => Vec::new(),
         }
     }

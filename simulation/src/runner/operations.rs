@@ -263,6 +263,13 @@ impl Runner {
                 let without = Vec::from_iter(without.map(|(host, ..)| host));
                 ensure!(without.len() == *expected, "hosts without rules: {without:?}");
             }
+            Operation::ExpectNetwork(network) => {
+                let network = self.networks[*network];
+                for (_, host, state) in self.cluster.agents() {
+                    let is_kept = state.view.hosts_up().any(|(_, keeper)| keeper.records.keeps(network));
+                    ensure!(is_kept, "{} has lost the network", host.label());
+                }
+            }
             Operation::ExpectNoNetwork(network) => {
                 let network = self.networks[*network];
                 for (_, host, state) in self.cluster.agents() {

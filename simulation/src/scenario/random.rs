@@ -173,6 +173,14 @@ async fn start(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
     let late = rng.random_range(0..=LATE_HOSTS_MAX);
     let late: Vec<usize> = hosts.iter().copied().filter(|host| *host >= SEEDS.into()).take(late).collect();
     hosts.retain(|host| !late.contains(host));
+
+    // Each side has one seed, and forms a region of its own at first.
+    let is_split = rng.random_bool(0.2);
+    if is_split {
+        let (even, odd) = (0..runner.cluster.hosts.len()).partition(|host| host % 2 == 0);
+        runner.run(&Operation::Partition(vec![even, odd])).await?;
+    }
+
     let at_once = rng.random_bool(0.5);
     for host in hosts {
         runner.run(&Operation::Start(host)).await?;
@@ -182,6 +190,10 @@ async fn start(runner: &mut Runner, rng: &mut SmallRng) -> anyhow::Result<()> {
         if !at_once {
             runner.run(&Operation::Wait(Duration::from_millis(rng.random_range(0..500)))).await?;
         }
+    }
+
+    if is_split {
+        runner.run_all([Operation::Wait(runner.cluster.timings.detection), Operation::Reconnect]).await?;
     }
     runner.run(&Operation::Settle).await?;
     // Many regions use tables from the start, so that the faults find some.

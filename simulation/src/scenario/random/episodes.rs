@@ -6,8 +6,8 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::picks::{choose, with_member};
-use crate::cluster::SEEDS;
 use crate::cluster::machines::SPREAD;
+use crate::cluster::{RESTART_WINDOW, SEEDS};
 use crate::operation::Operation::{self, *};
 use crate::operation::{Disk, Workload};
 use crate::runner::Runner;
@@ -31,7 +31,10 @@ pub(super) const EPISODES: &[Episode] = &[
     Episode { name: "lost-disk", operations: lost_disk },
     Episode { name: "removed-too-early", operations: removed_too_early },
     Episode { name: "full-disk", operations: full_disk },
+    Episode { name: "revoked-keeper", operations: revoked_keeper },
+    Episode { name: "contested-resources", operations: contested_resources },
     Episode { name: "replaced-member", operations: replaced_member },
+    Episode { name: "replaced-too-early", operations: replaced_too_early },
     Episode { name: "interrupted-attaches", operations: interrupted_attaches },
     Episode { name: "rival-subnets", operations: rival_subnets },
 ];
@@ -135,8 +138,14 @@ fn outdated_disk(&Cast { victim, other, workload, detection }: &Cast, _: &mut Sm
     ]
 }
 
-fn clean_restart(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
-    vec![Wait(SPREAD), Stop(victim), KillContainer(victim, 0), Detach(other, 0), Wait(detection)]
+/// The victim may have stopped before. Each stop has a restart window of its own.
+fn clean_restart(&Cast { victim, other, detection, .. }: &Cast, rng: &mut SmallRng) -> Vec<Operation> {
+    let mut operations = vec![Wait(SPREAD)];
+    if rng.random() {
+        operations.extend([Stop(victim), millis(1000), Start(victim), Wait(RESTART_WINDOW)]);
+    }
+    operations.extend([Stop(victim), KillContainer(victim, 0), Detach(other, 0), Wait(detection)]);
+    operations
 }
 
 /// The victim wakes with an outdated view, and is asked at once for what another host has taken meanwhile.
@@ -173,6 +182,41 @@ fn lost_disk(&Cast { victim, .. }: &Cast, rng: &mut SmallRng) -> Vec<Operation> 
 
 fn removed_too_early(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
     vec![Pause(victim), Wait(detection), RemoveHost(other, victim), millis(1000)]
+}
+
+/// The victim is removed while it only hangs, and wakes to find a member's address given to its replacement.
+fn replaced_too_early(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![
+        Pause(victim),
+        Wait(detection),
+        RemoveHost(other, victim),
+        millis(1000),
+        TakeAddress(other, victim, 0),
+        millis(3000),
+        Heal,
+        Settle,
+        ExpectChosenAddress(other),
+    ]
+}
+
+/// A network without members outlives its creator.
+fn revoked_keeper(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    vec![CreateNetwork(victim, 2, 26), Settle, Revoke(other, victim), Settle, ExpectNetwork(2)]
+}
+
+/// Two hosts ask for one address, and for one ordinal, before either claim is published.
+fn contested_resources(
+    &Cast { victim, other, workload, detection }: &Cast,
+    _: &mut SmallRng,
+) -> Vec<Operation> {
+    vec![
+        Wait(detection),
+        AttachWithAddress(victim, workload, 9),
+        AttachWithAddress(other, workload, 9),
+        AttachWithOrdinal(victim, workload, 90),
+        AttachWithOrdinal(other, workload, 90),
+        millis(1000),
+    ]
 }
 
 /// No later change makes the victim write its journal.
