@@ -47,7 +47,7 @@ pub fn check_plan(host: &Host, state: &AgentState, ledger: &Ledger) -> anyhow::R
     let owned = projection::owned_objects(state.journal.in_kernel());
     let observed =
         host.kernel.observe(&owned).now_or_never().context("an in-memory kernel never waits")??;
-    let is_outdated = state.view.stale || state.view.seeds_unreachable;
+    let is_outdated = state.view.stale || state.view.seeds_unreachable || state.view.isolated;
     let prune = if is_outdated { Prune::LocalOnly } else { Prune::All };
     let plan = diff(&observed, &desired, &owned, prune);
     ensure!(plan.ops.is_empty(), "the reconciler has pending operations: {:#?}", plan.ops);

@@ -35,7 +35,10 @@ pub fn update_hosts(cluster: &mut Cluster) {
     for host in &mut cluster.hosts {
         host.has_duplicate = machines.get(&host.id).is_some_and(|machines| *machines > 1);
         host.joined = is_in(host).then(|| host.joined.unwrap_or_else(Instant::now));
-        host.stopped_at = host.stopped_at.filter(|_| !joined.contains(&host.id));
+        // A join ends the restart window only for the hosts that hear of it.
+        if joined.contains(&host.id) && connected.is_some() {
+            host.stopped_at = None;
+        }
         let knows_others = host.starts.len() > 1 && host.state_lost_at.is_none();
         let can_find = if knows_others { host.joined } else { seeded };
         let (Some(joined), Some(connected), Some(can_find)) = (host.joined, connected, can_find) else {

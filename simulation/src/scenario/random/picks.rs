@@ -73,9 +73,13 @@ pub(super) fn drainable(runner: &Runner, rng: &mut SmallRng, is_drained: bool) -
 }
 
 pub(super) fn replaceable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
-    // A new machine would not have the address at which remote hosts know their relay.
-    down(runner, rng)
-        .filter(|host| !runner.cluster.hosts[*host].is_clone && !runner.cluster.hosts[*host].is_relay())
+    let hosts = &runner.cluster.hosts;
+    let host = down(runner, rng)?;
+
+    // A new machine would not have the address at which remote hosts know their relay, or new ones their last seed.
+    let mut seeds = hosts.iter().take(SEEDS.into());
+    let is_last_seed = host < SEEDS.into() && seeds.any(|seed| matches!(seed.state, HostState::Destroyed(_)));
+    (!hosts[host].is_clone && !hosts[host].is_relay() && !is_last_seed).then_some(host)
 }
 
 pub(super) fn cloneable(runner: &Runner, rng: &mut SmallRng) -> Option<usize> {
