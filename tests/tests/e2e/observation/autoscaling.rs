@@ -184,8 +184,8 @@ fn promtool_accepts_the_metrics_and_a_denied_client_raises_one_alert() {
         )
         .ok();
         host.shell("curl -sH 'Accept: text/plain' 127.0.0.1:9479/metrics | grep -x '# EOF'").ok();
-        host.shell("warren metrics | grep -x '# TYPE warren_dns_queries counter'").ok();
     }
+    a.shell("warren metrics | grep -x '# TYPE warren_dns_queries counter'").ok();
     let known = b.shell("curl -s 127.0.0.1:9090/api/v1/metadata").json();
     assert_eq!(known["data"]["warren_rules_denied"][0]["type"], "counter");
 
