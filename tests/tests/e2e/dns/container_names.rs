@@ -99,12 +99,19 @@ fn docker_networks_track_the_region_and_user_networks_are_kept() {
     wait_for_networks(&docker, &["lost", "mine", "shop"]);
 
     // A network whose record is lost stays in Docker, because it was not removed explicitly.
-    a.stop_agent();
-    fs::remove_dir_all(a.dir().join("state/networks")).unwrap();
-    a.start_agent();
-    eventually(seconds(30), "the network's record is gone", || {
-        want(!b.warren(&["networks"]).stdout.contains("lost"), "")
-    });
+    for host in [&a, &b] {
+        host.stop_agent();
+        // Any copy of the record would bring the network back.
+        let state = host.dir().join("state");
+        host.shell(&format!("cd {} && rm -rf networks view.json published.json", state.display())).ok();
+    }
+    for host in [&a, &b] {
+        host.start_agent();
+    }
+    for host in [&a, &b] {
+        host.wait_ready();
+    }
+    assert!(!b.warren(&["networks"]).ok().stdout.contains("lost"));
     b.warren(&words("network create now")).ok();
     docker.run(&words("network inspect now lost")).ok();
 }

@@ -89,9 +89,8 @@ fn only_the_file_has_a_guests_private_key() {
         "cd {}; grep -rh '' state agent.log; warren guest ls -o json; warren metrics",
         a.dir().display()
     ));
-    assert!(
-        kept.stdout.contains("added a guest") && !kept.stdout.contains(key) && !added.stderr.contains(key)
-    );
+    assert!(kept.stdout.contains("guest alice added to shop"));
+    assert!(!kept.stdout.contains(key) && !added.stderr.contains(key));
 }
 
 /// wg-easy#1447, 3x-ui#5785
