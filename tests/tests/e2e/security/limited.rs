@@ -365,7 +365,7 @@ fn an_honest_limited_host_works_in_its_networks_and_explains_refusals() {
         pi.warren(&Vec::from_iter(command.split(' '))).ok();
     }
     assert!(
-        a.warren(&["hosts"]).stdout.lines().any(|line| line.starts_with("pi ") && line.ends_with(" backup"))
+        a.warren(&["hosts"]).stdout.lines().any(|line| line.starts_with("pi ") && line.contains(" backup "))
     );
     assert!(pi.warren(&["status"]).stdout.contains("may use only backup"));
     assert!(pi.members().iter().any(|row| row["network"] == id("prod").to_string()), "it reads all records");
