@@ -117,10 +117,16 @@ impl Resources {
     }
 
     /// Returns an allocator, after making sure that the ledger tracks the claims of `network`.
-    pub fn allocator(&mut self, network: NetworkId, view: &View, now: Instant) -> Allocator<'_> {
+    pub fn allocator<'a>(&'a mut self, network: NetworkId, view: &'a View, now: Instant) -> Allocator<'a> {
         self.requested.insert(network);
         self.ledger.track(network, view);
-        Allocator { ledger: &self.ledger, coordinators: &self.coordinators, grants: &mut self.grants, now }
+        Allocator {
+            ledger: &self.ledger,
+            coordinators: &self.coordinators,
+            removed_hosts: &view.removed_hosts,
+            grants: &mut self.grants,
+            now,
+        }
     }
 
     /// Now and then, stops tracking the claims of networks that are neither in the journal nor recently requested.

@@ -8,10 +8,13 @@ mod requester;
 pub use attempt::Attempt;
 pub use error::{AllocationError, ResourceHolder};
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::NetworkRecord;
+use gossip::view::HostRecords;
 use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
@@ -31,6 +34,8 @@ pub struct Allocator<'a> {
     pub ledger: &'a Ledger,
     /// Which host coordinates a resource.
     pub coordinators: &'a Coordinators,
+    /// The hosts that were removed from the region.
+    pub removed_hosts: &'a BTreeMap<HostId, Arc<HostRecords>>,
     /// This host's recent grants.
     pub grants: &'a mut Grants,
     /// The current time.

@@ -78,6 +78,7 @@ impl Allocator<'_> {
     fn round(&mut self, needed: &Requirements, attempt: &mut Attempt, rng: &mut impl Rng) -> Next {
         let deadline = attempt.begin_round(self.coordinators.stabilization_period(), self.now);
         attempt.drop_stale(self, needed);
+        attempt.drop_stale_refusal(self);
         let mut requests = match self.decide_local(needed, attempt, rng) {
             Ok(requests) => requests,
             Err(error) => return Next::Refused(error),

@@ -67,3 +67,33 @@ async fn an_address_is_not_taken_from_a_host_that_only_some_hosts_believe_dead()
     let error = world.allocate("b", &chosen).0.unwrap_err();
     assert!(matches!(error, AllocationError::AddressHeld { .. }), "{error}");
 }
+
+/// As after `warren hosts rm c && warren attach --address ...` on host a.
+#[tokio::test(start_paused = true)]
+async fn an_address_of_a_removed_host_is_granted_once_its_coordinator_knows() {
+    let names = ["a", "b", "c"];
+    let mut region = TestRegion::of(&names);
+    region.put_network("a", PN, network_record(1, 42));
+    let address = address_coordinated_by(&names, "b");
+    let last = (address.to_bits() - DEFAULT_SUBNET.network().to_bits()) as u16;
+    region.put("c", 1, record(100, last, None, MemberState::Ready));
+    let mut world = World::settled(&names, &region);
+    let chosen = Requirements { ordinal: None, ..by_name(last, 1) };
+
+    let records = region.host("c").records.clone();
+    region.view.removed_hosts.insert(host("c"), records);
+    region.remove("c", 1);
+    region.set_liveness("c", Liveness::Expired, world.now);
+    world.update("a", &region);
+
+    let (refused, took) = world.allocate("a", &chosen);
+    assert!(matches!(refused, Err(AllocationError::AddressHeld { .. })), "b still hears c: {refused:?}");
+    assert!(took <= STABILIZATION_PERIOD + Duration::from_millis(1500), "{took:?}");
+
+    let (allocation, _) = world.allocate_with("a", &chosen, |world, round| {
+        if round == 3 {
+            world.update("b", &region);
+        }
+    });
+    assert_eq!(allocation.unwrap().address, Some(address));
+}

@@ -109,6 +109,7 @@ impl World {
         let mut allocator = Allocator {
             ledger: &node.ledger,
             coordinators: &node.coordinators,
+            removed_hosts: &node.view.removed_hosts,
             grants: &mut node.grants,
             now,
         };
@@ -141,6 +142,7 @@ impl World {
             let mut allocator = Allocator {
                 ledger: &node.ledger,
                 coordinators: &node.coordinators,
+                removed_hosts: &node.view.removed_hosts,
                 grants: &mut node.grants,
                 now,
             };
