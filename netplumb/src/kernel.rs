@@ -58,12 +58,10 @@ pub trait Kernel: Send + Sync + 'static {
     /// Errors: [`Error::NetnsGone`], [`Error::NetnsRecycled`].
     fn clean_container(&self, netns: &NetnsRef) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// Searches all containers for the interfaces of these members, given by member id and public key. An
-    /// agent that lost its journal recovers its members this way: interfaces and keys outlive the agent.
-    fn find_interfaces(
-        &self,
-        members: &BTreeMap<String, PublicKey>,
-    ) -> impl Future<Output = Vec<FoundInterface>> + Send;
+    /// Searches all containers for the interfaces that are marked with these member ids. An agent that lost its
+    /// journal recovers its members this way: interfaces and keys outlive the agent.
+    fn find_interfaces(&self, members: &BTreeSet<String>)
+    -> impl Future<Output = Vec<FoundInterface>> + Send;
 
     /// Reads the state of all owned objects.
     fn observe(&self, owned: &OwnedObjects) -> impl Future<Output = Result<Observed, Error>> + Send;
@@ -234,7 +232,7 @@ impl<K: Kernel> Kernel for Arc<K> {
 
     fn find_interfaces(
         &self,
-        members: &BTreeMap<String, PublicKey>,
+        members: &BTreeSet<String>,
     ) -> impl Future<Output = Vec<FoundInterface>> + Send {
         (**self).find_interfaces(members)
     }

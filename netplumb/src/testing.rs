@@ -289,10 +289,10 @@ impl Kernel for MemoryKernel {
         Ok(())
     }
 
-    async fn find_interfaces(&self, members: &BTreeMap<String, PublicKey>) -> Vec<FoundInterface> {
+    async fn find_interfaces(&self, members: &BTreeSet<String>) -> Vec<FoundInterface> {
         let host = self.host();
-        let found = host.interfaces.iter().filter_map(|((network, member), interface)| {
-            let key = members.get(member)?;
+        let marked = host.interfaces.iter().filter(|((_, member), _)| members.contains(member));
+        let found = marked.filter_map(|((network, member), interface)| {
             let inode = host.find(&interface.netns).ok()?.inode;
             let container_state = host.member(network, member, interface).container?;
             container_state.interface.as_ref()?;
@@ -302,8 +302,7 @@ impl Kernel for MemoryKernel {
                 IpNet::V4(subnet) => Some(*subnet),
                 IpNet::V6(_) => None,
             });
-            let of_key = private_key.public() == *key;
-            of_key.then_some(FoundInterface { member, netns, inode, ifname, private_key, subnet })
+            Some(FoundInterface { member, netns, inode, ifname, private_key, subnet })
         });
         found.collect()
     }

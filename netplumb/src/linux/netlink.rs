@@ -56,7 +56,7 @@ use crate::kernel::{
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
 use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
-use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PublicKey};
+use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects};
 use crate::model::tables::DeniedPackets;
 
 /// Which WireGuard implementation to use.
@@ -227,7 +227,7 @@ impl Kernel for NetlinkKernel {
         self.blocking(move |_| netns.enter(container::remove_leftovers)?).await
     }
 
-    async fn find_interfaces(&self, members: &BTreeMap<String, PublicKey>) -> Vec<FoundInterface> {
+    async fn find_interfaces(&self, members: &BTreeSet<String>) -> Vec<FoundInterface> {
         let members = members.clone();
         let found = self.blocking(move |host| Ok(search::find(&host.wireguard, &members))).await;
         found.unwrap_or_else(|error| {

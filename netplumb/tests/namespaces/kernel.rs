@@ -1,6 +1,6 @@
 //! The contract of [`Kernel`]. Runs on the in-memory kernel and on the real one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -334,7 +334,7 @@ async fn interfaces_can_be_found_without_a_journal<T: Twin>() {
     let (kernel, netns) = (twin.kernel(), twin.start_container());
     let (_, desired) = world(&netns);
     let private_key = desired.networks[NETWORK].members["a"].private_key.clone();
-    let wanted = BTreeMap::from([("a".to_owned(), private_key.public())]);
+    let wanted = BTreeSet::from(["a".to_owned()]);
     assert_eq!(kernel.find_interfaces(&wanted).await, []);
     let mut reconciler = Reconciler::new(kernel.clone());
     assert!(reconciler.reconcile(&desired, &owned_objects(&desired), Prune::All).await.is_clean());
@@ -342,8 +342,8 @@ async fn interfaces_can_be_found_without_a_journal<T: Twin>() {
     let expected =
         found.iter().map(|f| (f.member.as_str(), f.netns.cookie, f.ifname.as_str(), &f.private_key));
     assert_eq!(expected.collect::<Vec<_>>(), [("a", netns.cookie, "wg0", &private_key)]);
-    let other = BTreeMap::from([("a".to_owned(), netplumb::state::PrivateKey([9; 32]).public())]);
-    assert_eq!(kernel.find_interfaces(&other).await, [], "an interface with another key does not match");
+    let other = BTreeSet::from(["b".to_owned()]);
+    assert_eq!(kernel.find_interfaces(&other).await, [], "the interface of another member does not match");
     twin.stop_container(&netns);
     assert_eq!(kernel.find_interfaces(&wanted).await, []);
 }

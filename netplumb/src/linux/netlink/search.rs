@@ -1,6 +1,6 @@
 //! Searches all namespaces of the machine for members' interfaces, to recover a lost journal.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
@@ -15,10 +15,10 @@ use super::socket::Rtnl;
 use super::wireguard::{Wireguard, interface_group};
 use crate::kernel::FoundInterface;
 use crate::linux::netns;
-use crate::model::state::{NetnsRef, PublicKey};
+use crate::model::state::NetnsRef;
 
 /// Searches all namespaces that are mounted or used by a process. Skips those that cannot be entered.
-pub(crate) fn find(wireguard: &Wireguard, members: &BTreeMap<String, PublicKey>) -> Vec<FoundInterface> {
+pub(crate) fn find(wireguard: &Wireguard, members: &BTreeSet<String>) -> Vec<FoundInterface> {
     if members.is_empty() {
         return Vec::new();
     }
@@ -42,16 +42,15 @@ fn search_netns(
     wireguard: &Wireguard,
     path: &std::path::Path,
     inode: u64,
-    members: &BTreeMap<String, PublicKey>,
+    members: &BTreeSet<String>,
 ) -> io::Result<Vec<FoundInterface>> {
     let netns = NetnsRef { path: path.to_owned(), cookie: netns::cookie()? };
     let mut rtnl = Rtnl::open()?;
     let mut found = Vec::new();
     for (ifname, link) in rtnl.links()? {
-        let marked = members.iter().find(|(member, _)| link.group == interface_group(member));
-        let Some((member, key)) = marked else { continue };
-        let private_key = wireguard.private_key(member, &link)?;
-        if let Some(private_key) = private_key.filter(|private_key| private_key.public() == *key) {
+        let marked = members.iter().find(|member| link.group == interface_group(member));
+        let Some(member) = marked else { continue };
+        if let Some(private_key) = wireguard.private_key(member, &link)? {
             let (member, netns) = (member.clone(), netns.clone());
             let subnet = subnet(&mut rtnl, link.index)?;
             found.push(FoundInterface { member, netns, inode, ifname, private_key, subnet });

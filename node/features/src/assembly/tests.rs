@@ -13,7 +13,7 @@ use node_agent::store::{MemoryStore, Store as _};
 use node_state::config::Config;
 use node_state::error::ErrorKind;
 use node_state::host::EventKind;
-use node_state::host::model::{Entry, Item};
+use node_state::host::model::{Entry, Item, ItemId};
 use node_state::host::projection::fixtures::entry;
 use tokio::time::{Instant, timeout};
 
@@ -173,6 +173,30 @@ async fn an_agent_whose_state_was_lost_recovers_its_members_on_a_full_disk() {
     let again = agent(&network, 2, &kernels[1], store, gossip::unix_ns).await;
     let joined = shows(&again, |state| state.not_joined.is_none() && of_member(state)).await;
     assert!(joined.generation > before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_is_recovered_with_a_key_that_is_newer_than_its_saved_record() {
+    let kernel = kernel(1);
+    let network = MemoryNetwork::new();
+    let store = MemoryStore::default();
+    let first = agent(&network, 1, &kernel, store.clone(), gossip::unix_ns).await;
+    let (entry, _) = first.members.clone().attach(call(&kernel, NetworkId::random(), "c")).await.unwrap();
+    first.region.save_all(&store).await.unwrap();
+
+    let crashed_disk = MemoryStore::default();
+    crashed_disk.copy_from(&store);
+    crashed_disk.damage(ItemId::Member(entry.member.clone()));
+    let (_, rotated) = first.keys.rotate(vec![entry.member.clone()]).await.remove(0);
+    let new_key = rotated.unwrap();
+    drop(first);
+
+    let again = agent(&network, 1, &kernel, crashed_disk, gossip::unix_ns).await;
+    let state = shows(&again, |state| state.view.members().next().is_some()).await;
+    let (.., member, record) = state.view.members().next().unwrap();
+    assert_eq!(*member, entry.member);
+    assert_eq!(record.state, MemberState::Ready);
+    assert_eq!(record.key, new_key);
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,10 +8,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::Limit;
 use gossip::id::{HostId, MemberId, NetworkId};
-use gossip::record::{MemberRecord, MemberState, NetworkRecord, Record};
+use gossip::record::{MemberRecord, MemberState, NetworkRecord, PublicKey, Record};
 use gossip::{KnownHost, View};
 use netplumb::kernel::{FoundInterface, Kernel};
-use netplumb::state::PublicKey;
 use node_agent::{Handle, HostRequest, Registry, TICK, interval};
 use node_state::error::Error;
 use node_state::host::allocation::{DEFAULT_SUBNET, vni_candidate};
@@ -165,16 +164,19 @@ impl<K: Kernel> Recovery<K> {
             .filter(|r| r.record.state != MemberState::Released && state.journal.get(&r.member).is_none())
             .map(|r| (r.member, (r.network, r.record)))
             .collect();
-        let keys =
-            lost.iter().map(|(member, (_, record))| (member.to_string(), PublicKey(record.key.0))).collect();
-        let found = self.kernel.find_interfaces(&keys).await;
+        let ids = lost.keys().map(MemberId::to_string).collect();
+        let mut found = self.kernel.find_interfaces(&ids).await;
+        found.retain(|interface| !state.journal.live().any(|entry| is_interface_of(interface, entry)));
+        tracing::debug!(?ids, interfaces = found.len(), "searched for the members that the journal lacks");
+
         let rebuild = move |local: &mut HostState| {
-            let entry = |found: FoundInterface| {
-                let member = found.member.parse::<MemberId>().ok()?;
-                let (network, record) = lost.get(&member)?;
-                Some(rebuild_entry(local, member, (*network, claims.get(network)), record, found))
-            };
-            let entries: Vec<Entry> = found.into_iter().filter_map(entry).collect();
+            let mut entries = Vec::new();
+            for (member, (network, record)) in lost {
+                if let Some(interface) = choose_interface(&found, &member, record.key) {
+                    let claim = (network, claims.get(&network));
+                    entries.push(rebuild_entry(local, member, claim, &record, interface.clone()));
+                }
+            }
             (projection::owned_objects(local.journal.all().chain(&entries)), entries)
         };
         let (owned, entries) = self.handle.change(rebuild).await?;
@@ -218,6 +220,24 @@ fn askable_hosts(local: &HostState) -> impl Iterator<Item = HostId> {
     hosts.map(|(host, _)| host.clone())
 }
 
+fn is_interface_of(interface: &FoundInterface, entry: &Entry) -> bool {
+    interface.netns.cookie == entry.netns.cookie && interface.ifname == entry.ifname
+}
+
+/// A member's interface. It may have a newer key than the record, because it gets a new key first. The mark on an
+/// interface is only a short hash of the member id, so the key decides among several.
+fn choose_interface<'a>(
+    found: &'a [FoundInterface],
+    member: &MemberId,
+    published_key: PublicKey,
+) -> Option<&'a FoundInterface> {
+    let marked = Vec::from_iter(found.iter().filter(|interface| interface.member == member.as_str()));
+    match marked[..] {
+        [only] => Some(only),
+        _ => marked.into_iter().find(|interface| interface.private_key.public().0 == published_key.0),
+    }
+}
+
 fn rebuild_entry(
     local: &HostState,
     member: MemberId,
@@ -253,7 +273,7 @@ fn rebuild_entry(
         address: record.address,
         address6: record.address6,
         ipv6: record.address6.is_some(),
-        public_key: record.key,
+        public_key: PublicKey(found.private_key.public().0),
         // The key's age was lost with the journal entry, so treat the key as new.
         key_since_ms: local.events.now_ms(),
         private_key: found.private_key,
@@ -302,4 +322,42 @@ pub(crate) async fn release_dead_entries<K: Kernel>(
         entry.state = MemberState::Released;
     }
     entries
+}
+
+#[cfg(test)]
+mod tests {
+    use netplumb::state::{NetnsRef, PrivateKey};
+
+    use super::*;
+
+    const MEMBER: &str = "00000000000000aa";
+
+    fn interface(member: &str, key: u8) -> FoundInterface {
+        FoundInterface {
+            member: member.to_owned(),
+            netns: NetnsRef { path: "/run/netns/web".into(), cookie: key.into() },
+            inode: 1,
+            ifname: "wg0".to_owned(),
+            private_key: PrivateKey([key; 32]),
+            subnet: None,
+        }
+    }
+
+    #[test]
+    fn the_published_key_decides_only_among_several_interfaces() {
+        let member = MEMBER.parse().unwrap();
+        let published_key = PublicKey(PrivateKey([1; 32]).public().0);
+        let current = interface(MEMBER, 1);
+        let rotated = interface(MEMBER, 2);
+        let foreign = interface("00000000000000bb", 1);
+
+        for (found, expected) in [
+            (vec![foreign.clone(), rotated.clone()], Some(&rotated)),
+            (vec![rotated.clone(), current.clone()], Some(&current)),
+            (vec![rotated.clone(), interface(MEMBER, 3)], None),
+            (vec![foreign], None),
+        ] {
+            assert_eq!(choose_interface(&found, &member, published_key), expected, "{found:?}");
+        }
+    }
 }
