@@ -127,11 +127,12 @@ impl Store for MemoryStore {
             let torn = std::mem::take(&mut contents.torn);
             contents.has_damaged_members |= torn.iter().any(|id| matches!(id, ItemId::Member(_)));
             contents.journal.retain(|id, _| !torn.contains(id));
-            let known = contents.known_hosts.as_ref().map(|(own, view, at)| view.known_hosts(own, *at));
+            let saved = contents.known_hosts.as_ref();
             let mut stored = StoredState {
                 generation: contents.generation,
                 starts: contents.starts.clone(),
-                known: known.unwrap_or_default(),
+                known: saved.map(|(own, view, at)| view.known_hosts(own, *at)).unwrap_or_default(),
+                published: saved.and_then(|(own, view, at)| view.known_host(own, *at)),
                 statements: contents.statements.clone(),
                 events: contents.events.clone(),
                 damaged: torn.iter().map(|id| format!("{id}.damaged").into()).collect(),

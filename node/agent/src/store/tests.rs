@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
 
-use gossip::id::NetworkId;
+use gossip::Liveness;
+use gossip::id::{HostId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
 use node_state::host::model::{Entry, Item, ItemFile};
 use node_state::host::projection::fixtures;
@@ -73,6 +74,9 @@ async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
     store.set_generation(41).unwrap();
     store.set_generation(42).unwrap();
     store.set_starts(&[1, 2, 3]).unwrap();
+    let own_host: HostId = "own".parse().unwrap();
+    let view = fixtures::view(&[("own", Liveness::Alive, &[]), ("other", Liveness::Alive, &[])]);
+    store.set_known_hosts(&own_host, Arc::new(view)).await.unwrap();
     drop(store);
 
     let stored = open().load().unwrap();
@@ -82,6 +86,8 @@ async fn check_contents_after_restart<S: Store>(open: impl Fn() -> S) {
     assert_eq!(stored.generation, 42);
     assert!(stored.host.draining);
     assert_eq!(stored.starts, [1, 2, 3]);
+    assert_eq!(Vec::from_iter(stored.known.iter().map(|known| known.host.as_str())), ["other"]);
+    assert_eq!(stored.published.map(|published| published.host), Some(own_host));
     assert!(stored.damaged.is_empty());
 }
 
