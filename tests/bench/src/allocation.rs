@@ -95,7 +95,7 @@ fn measure_projection(view: &View, ledger: &Ledger, network: NetworkId) -> [Row;
 
 fn measure_attempt(ledger: &Ledger, coordinators: &Coordinators, network: NetworkId) -> Duration {
     let (mut grants, mut rng) = (Grants::new(STABILIZATION), rand::rng());
-    let removed_hosts = BTreeMap::new();
+    let view = View::default();
     let process = "web".parse().expect("a process type");
     let requirements = Requirements {
         network,
@@ -105,8 +105,7 @@ fn measure_attempt(ledger: &Ledger, coordinators: &Coordinators, network: Networ
     };
     time(|_| {
         let now = Instant::now() + STABILIZATION;
-        let mut allocator =
-            Allocator { ledger, coordinators, removed_hosts: &removed_hosts, grants: &mut grants, now };
+        let mut allocator = Allocator { ledger, coordinators, view: &view, grants: &mut grants, now };
         drop(black_box(allocator.allocate(&requirements, &mut Attempt::default(), &mut rng)));
     })
 }

@@ -8,6 +8,7 @@ use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use node_agent::{AgentState, Handle, stopping};
 use node_state::error::Error;
+use node_state::host::allocation::allocator::AllocationError;
 use node_state::host::model::{Guest, GuestNetwork};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -115,7 +116,8 @@ impl<K: Kernel> GuestBuilder<K> {
         }
 
         let container = format!("{}.{}", options.process, Guest::APP);
-        self.members.clone().attach(AttachRequest { network: network.clone(), container, options }).await?;
+        let request = AttachRequest { network: network.clone(), container, options };
+        self.members.clone().attach(request).await.map_err(with_guest_hint)?;
         Ok(())
     }
 
@@ -124,6 +126,17 @@ impl<K: Kernel> GuestBuilder<K> {
             tracing::warn!(id, "cannot set up a guest: {error}");
         }
     }
+}
+
+/// `warren guest add` has no flags for ordinals.
+fn with_guest_hint(error: Error) -> Error {
+    if error.hint.as_deref() != Some(AllocationError::ORDINAL_HINT) {
+        return error;
+    }
+
+    let hint =
+        "choose another name, or remove that guest there; if that host has lost it, try again in two minutes";
+    Error { hint: Some(hint.to_owned()), ..error }
 }
 
 /// Returns the failures by guest id.

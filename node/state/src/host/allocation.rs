@@ -123,7 +123,7 @@ impl Resources {
         Allocator {
             ledger: &self.ledger,
             coordinators: &self.coordinators,
-            removed_hosts: &view.removed_hosts,
+            view,
             grants: &mut self.grants,
             now,
         }

@@ -37,6 +37,28 @@ fn the_file_of_a_guest_that_has_moved_ends_when_its_host_returns() {
 }
 
 #[test]
+fn a_guest_that_its_host_has_lost_moves_as_soon_as_that_host_is_dead() {
+    let lab = Lab::new("guest-lost");
+    let [a, b] = &region(&lab, ["a", "b"], "");
+    let _db = App::start(a, "db", "db", "");
+    add(b, "alice");
+    a.shell("warren guest add alice --network shop").refused(6, &["remove that one there"]);
+
+    b.kill_all();
+    clear_run(b);
+    fs::remove_dir_all(b.dir().join("state")).unwrap();
+    b.restart_agent();
+    eventually(seconds(30), "a sees that b has lost alice", || {
+        let added = a.shell("warren guest add alice --network shop");
+        want(added.stderr.contains("try again in two minutes"), added)
+    });
+
+    b.kill_agent();
+    eventually(seconds(30), "b is dead", || want(a.shell("warren hosts").stdout.contains("dead"), ()));
+    DeviceTunnel::up(&public_device(&lab, 100), &add(a, "alice")).reaches(DB, PORT);
+}
+
+#[test]
 fn a_limited_host_with_an_old_disk_learns_of_its_own_guests_only() {
     let lab = Lab::new("guest-disk");
     let hosts = ["a", "limited"].map(|name| lab.host(name));

@@ -8,13 +8,11 @@ mod requester;
 pub use attempt::Attempt;
 pub use error::{AllocationError, ResourceHolder};
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::NetworkRecord;
-use gossip::view::HostRecords;
+use gossip::{Liveness, View};
 use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
@@ -34,8 +32,8 @@ pub struct Allocator<'a> {
     pub ledger: &'a Ledger,
     /// Which host coordinates a resource.
     pub coordinators: &'a Coordinators,
-    /// The hosts that were removed from the region.
-    pub removed_hosts: &'a BTreeMap<HostId, Arc<HostRecords>>,
+    /// The view that the ledger follows.
+    pub view: &'a View,
     /// This host's recent grants.
     pub grants: &'a mut Grants,
     /// The current time.
@@ -111,8 +109,16 @@ impl Allocator<'_> {
         let isolated = self.coordinators.is_isolated();
         claims.iter().filter(move |claim| {
             let is_own_retained = claim.host == *requester && matches!(claim.state, ClaimState::Retained(_));
-            !is_own_retained && (isolated || !claim.is_dead)
+            !is_own_retained && (isolated || !self.is_dead(&claim.host))
         })
+    }
+
+    /// The claim of a vanished member does not follow its host's liveness, so the view decides.
+    fn is_dead(&self, host: &HostId) -> bool {
+        self.view
+            .hosts
+            .get(host)
+            .is_some_and(|host| matches!(host.liveness, Liveness::Dead | Liveness::Expired))
     }
 
     fn is_granted(&self, resource: &Resource) -> bool {

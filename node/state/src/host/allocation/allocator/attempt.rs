@@ -227,7 +227,7 @@ impl Attempt {
     /// Asks again if a coordinator has named a holder on a removed host. The removal has not taken effect there yet.
     pub(super) fn drop_stale_refusal(&mut self, allocator: &Allocator) {
         let Some(holder) = self.error.as_ref().and_then(AllocationError::holder) else { return };
-        if allocator.removed_hosts.contains_key(&holder.host) && !self.is_last_call(allocator.now) {
+        if allocator.view.removed_hosts.contains_key(&holder.host) && !self.is_last_call(allocator.now) {
             self.error = None;
             self.pause(allocator.now, self.retry_interval);
         }

@@ -86,6 +86,10 @@ pub struct ResourceHolder {
 }
 
 impl AllocationError {
+    /// The hint for [`AllocationError::OrdinalHeld`].
+    pub const ORDINAL_HINT: &str =
+        "omit --ordinal to get the next free one, or add --takeover to replace that container";
+
     /// The holder of the resource that was asked for.
     pub fn holder(&self) -> Option<&ResourceHolder> {
         match self {
@@ -113,10 +117,7 @@ impl From<AllocationError> for Error {
                 (ErrorKind::Conflict, "choose an address inside the subnet, or omit --address")
             }
             AllocationError::AddressHeld { .. } => (ErrorKind::Conflict, "omit --address to get a free one"),
-            AllocationError::OrdinalHeld { .. } => (
-                ErrorKind::Conflict,
-                "omit --ordinal to get the next free one, or add --takeover to replace that container",
-            ),
+            AllocationError::OrdinalHeld { .. } => (ErrorKind::Conflict, AllocationError::ORDINAL_HINT),
             AllocationError::Full { .. } => (
                 ErrorKind::Conflict,
                 "detach members, or enlarge the network as `warren status` on their hosts says; a full network reuses released addresses immediately",

@@ -97,3 +97,25 @@ async fn an_address_of_a_removed_host_is_granted_once_its_coordinator_knows() {
     });
     assert_eq!(allocation.unwrap().address, Some(address));
 }
+
+/// Host c has booted from an old disk, and dies while the member that it has lost is still retained.
+#[tokio::test(start_paused = true)]
+async fn a_vanished_member_can_be_replaced_once_its_host_is_dead() {
+    let names = ["a", "b", "c"];
+    let mut region = TestRegion::of(&names);
+    region.put_network("a", PN, network_record(1, 42));
+    let vanished = gossip::view::VanishedMember {
+        record: record(100, 5, Some(1), MemberState::Ready),
+        since: Instant::now(),
+    };
+    region.view.vanished_members.insert((host("c"), pn(), member(1)), vanished);
+    let mut world = World::settled(&names, &region);
+    assert!(world.allocate("a", &by_name(5, 1)).0.is_err(), "its container may still run");
+
+    region.set_liveness("c", Liveness::Dead, world.now);
+    world.update_all(&region);
+    world.advance(STABILIZATION_PERIOD);
+    let allocation = world.allocate("a", &by_name(5, 1)).0.unwrap();
+    assert_eq!(allocation.address, Some(address(5)));
+    assert_eq!(allocation.ordinal, Some(1));
+}

@@ -109,7 +109,7 @@ impl World {
         let mut allocator = Allocator {
             ledger: &node.ledger,
             coordinators: &node.coordinators,
-            removed_hosts: &node.view.removed_hosts,
+            view: &node.view,
             grants: &mut node.grants,
             now,
         };
@@ -142,7 +142,7 @@ impl World {
             let mut allocator = Allocator {
                 ledger: &node.ledger,
                 coordinators: &node.coordinators,
-                removed_hosts: &node.view.removed_hosts,
+                view: &node.view,
                 grants: &mut node.grants,
                 now,
             };
