@@ -55,6 +55,10 @@ pub fn run(args: &BackupArgs, out: &Output) -> Result<ExitCode, Error> {
     });
     let name = args.file.display().to_string();
     written.map_err(|error| {
+        if is_piped {
+            return Error::failed(format!("cannot write the backup to standard output: {error}"))
+                .hint("check the program or the file that receives it");
+        }
         Error::failed(format!("cannot write the backup to {name}: {error}"))
             .hint("choose a directory that exists and has room")
     })?;

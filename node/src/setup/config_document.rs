@@ -85,6 +85,15 @@ impl ConfigDocument {
         Ok(())
     }
 
+    /// Removes a key of a section, whoever has set it.
+    pub fn remove(&mut self, key: &str) {
+        if let Some((section, name)) = key.split_once('.')
+            && let Some(table) = self.document.get_mut(section).and_then(Item::as_table_like_mut)
+        {
+            table.remove(name);
+        }
+    }
+
     /// Removes the values written by [`set`](Self::set), in this run or an earlier one.
     pub fn remove_own(&mut self) {
         let sections = self.document.iter_mut().filter_map(|(name, item)| {

@@ -38,7 +38,16 @@ pub fn read_token(text: &str) -> Result<Token, Error> {
     let token = if text == "-" { gossip::text_file::read(std::io::stdin()) } else { Ok(text.to_owned()) };
     let token = token
         .map_err(|error| Error::invalid(format!("cannot read the token from standard input: {error}")))?;
-    token.parse().map_err(|error: gossip::invitation::MalformedToken| Error::invalid(error.to_string()))
+
+    token.parse().map_err(|error: gossip::invitation::MalformedToken| {
+        let refusal = Error::invalid(error.to_string());
+        if Path::new(text).is_file() {
+            return refusal.hint(
+                "that is a file: restore a backup with `--restore FILE`, or read a token with `- <FILE`",
+            );
+        }
+        refusal
+    })
 }
 
 /// Gets a certificate for this host, unless it belongs to the token's region already and keeps its limit.

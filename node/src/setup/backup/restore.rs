@@ -1,8 +1,8 @@
 //! `warren up --restore`: puts a backup's files in place. It checks everything before it writes anything.
 
 use std::fs::{self, File};
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io::{self, BufRead, BufReader, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use node_agent::store::{FORMAT, create_directories, create_directory, forget_region, write_whole};
@@ -22,6 +22,16 @@ use crate::setup::config_document::{ConfigDocument, config_or_defaults};
 use crate::setup::membership::is_agent_running;
 use crate::setup::pending::PendingStep;
 use crate::setup::via::Via;
+
+/// The settings that may name an address of the former machine.
+const ADDRESS_KEYS: [&str; 6] = [
+    "underlay.address",
+    "underlay.public",
+    "gossip.listen",
+    "gossip.advertise",
+    "relay.addresses",
+    "relay.tcp_listen",
+];
 
 /// Makes this machine the host of a backup. Returns what the operator should know.
 pub fn restore(file: &Path, args: &Choices) -> Result<Vec<String>, Error> {
@@ -55,15 +65,7 @@ pub fn check_complete() -> Result<(), Error> {
 }
 
 fn read(file: &Path) -> Result<Backup, Error> {
-    let name = file.display();
-    let unpacked = if file == Path::new("-") {
-        archive::unpack(io::stdin())
-    } else {
-        archive::unpack(
-            File::open(file).map_err(|error| Error::invalid(format!("cannot read {name}: {error}")))?,
-        )
-    };
-    let files = unpacked.map_err(damaged)?;
+    let files = archive::unpack(open(file)?).map_err(damaged)?;
 
     for required in [MANIFEST, CONFIGURATION, CA, CERTIFICATE, HOST_KEY] {
         if !files.contains_key(Path::new(required)) {
@@ -80,6 +82,28 @@ fn read(file: &Path) -> Result<Backup, Error> {
         .hint("install that version, and run this again"));
     }
     Ok(Backup { manifest, files })
+}
+
+/// Refuses an empty input, which is what a failed `ssh` leaves in a pipe.
+fn open(file: &Path) -> Result<impl BufRead, Error> {
+    let is_piped = file == Path::new("-");
+    let name = if is_piped { "standard input".into() } else { file.to_string_lossy() };
+
+    let source: Box<dyn Read> = if is_piped {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(file).map_err(|error| unreadable(&name, error))?)
+    };
+    let mut input = BufReader::new(source);
+    if input.fill_buf().map_err(|error| unreadable(&name, error))?.is_empty() {
+        return Err(unreadable(&name, "it is empty"));
+    }
+    Ok(input)
+}
+
+fn unreadable(name: &str, reason: impl std::fmt::Display) -> Error {
+    Error::invalid(format!("cannot read a backup from {name}: {reason}"))
+        .hint("nothing was changed; give the file that `warren backup` has written")
 }
 
 fn damaged(reason: impl std::fmt::Display) -> Error {
@@ -107,9 +131,21 @@ fn adapt_settings(backup: &Backup, args: &Choices, notes: &mut Vec<String>) -> R
     let config = settings.check(&address::unused)?;
     let listen = config.gossip.listen;
     let is_chosen = settings.has("gossip.listen") && !settings.is_operators("gossip.listen");
-    if is_chosen && netplumb::netlink::underlay_mtu(listen.ip()).is_err() {
+    if is_chosen && is_foreign(listen.ip()) {
         let any = if listen.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         settings.set("gossip.listen", SocketAddr::new(any, listen.port()).to_string())?;
+    }
+
+    // The status page has no authentication, so the operator chooses its new address.
+    let http_ip = config.http.ip();
+    if is_foreign(http_ip) {
+        let local = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), config.http.port());
+        settings.remove("http.listen");
+        settings.set("http.listen", local.to_string())?;
+        notes.push(format!(
+            "this machine does not have the address {http_ip}, so it serves its metrics at {local}. For Prometheus, \
+             change `http.listen` in {DEFAULT_PATH}, and run `warren up`"
+        ));
     }
 
     // All hosts of today may have joined after the backup.
@@ -119,14 +155,20 @@ fn adapt_settings(backup: &Backup, args: &Choices, notes: &mut Vec<String>) -> R
         settings.set("gossip.seeds", seeds.collect::<toml_edit::Array>())?;
     }
 
-    for key in ["underlay.address", "underlay.public", "gossip.advertise", "relay.addresses"] {
-        if settings.has(key) {
+    for key in ADDRESS_KEYS {
+        // What `warren up` has chosen for `gossip.listen` was adapted above.
+        if settings.has(key) && (key != "gossip.listen" || !is_chosen) {
             notes.push(format!(
                 "check that `{key}` in {DEFAULT_PATH} fits this machine, and run `warren up` if you change it"
             ));
         }
     }
     Ok(settings)
+}
+
+/// Whether this machine cannot listen at an address.
+fn is_foreign(address: IpAddr) -> bool {
+    !address.is_unspecified() && !address.is_loopback() && netplumb::netlink::underlay_mtu(address).is_err()
 }
 
 /// Fails if the restore would replace the state of a host, or a key.

@@ -22,7 +22,7 @@ fn only_root_reads_a_backup_and_a_failure_keeps_the_last() {
         server.run(&format!("warren backup {destination}")).refused(2, &["`-` for standard output"]);
     }
     server.run("warren backup missing/file").refused(1, &["No such file"]);
-    server.run("warren backup - >/dev/full").refused(1, &["No space"]);
+    server.run("warren backup - >/dev/full").refused(1, &["standard output: No space"]);
 
     server.run("mkdir small && mount -t tmpfs -o size=64k none small && cp piped small/last").ok();
     server.run("cat /dev/zero >small/rest 2>&-; warren backup small/last").refused(1, &["No space"]);
@@ -64,6 +64,9 @@ fn a_refused_restore_changes_nothing() {
         new.run("warren up --restore bad").refused(2, &["nothing was changed"]);
     }
     new.run("warren up --restore /dev/zero").refused(2, &["nothing was changed"]);
+    new.run("true | warren up --restore -").refused(2, &["standard input: it is empty"]);
+    new.run("warren up --restore /root").refused(2, &["cannot read a backup from /root"]);
+    new.run("warren up bad").refused(2, &["--restore FILE"]);
     new.run("warren up --restore missing").refused(2, &["No such file"]);
     assert_eq!(footprint(&new), before);
 

@@ -176,11 +176,19 @@ fn a_snapshot_reopens_nothing() {
 fn the_first_host_returns_at_a_new_address() {
     let lab = Lab::new("first-lost");
     let mut office = Office::open(&lab, &process::warren());
+    office
+        .a
+        .run(r#"printf '[http]\nlisten = "192.0.2.1:9479"\n' >>/etc/warren/agent.toml && warren up"#)
+        .ok();
     let backup = office.back_up();
     office.change_access();
 
     office.replace_first_host(with_binary(&lab, 9, Some(Firewall::Ufw)), &backup);
-    follow_section(&office.a, GUIDE, "The first host is lost");
+    let transcript = follow_section(&office.a, GUIDE, "The first host is lost");
+    assert!(transcript.contains("serves its metrics at 127.0.0.1:9479"), "{transcript}");
+    office.a.run("sed -i s/127.0.0.1:9479/192.0.2.9:9479/ /etc/warren/agent.toml && warren up").ok();
+    office.a.run("ss -ltn | grep 192.0.2.9:9479").ok();
+
     let stranger = with_binary(&lab, 3, None);
     office.assert_changes_hold(&stranger);
     repair_in_shell("access-lost", seconds(10), |line| office.a.run(line));
