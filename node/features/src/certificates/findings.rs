@@ -111,8 +111,9 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
     );
     let fix = match silent {
         Some(issuer) => format!(
-            "Start {issuer}, or check the way to it. If it is gone for good, copy the backup of ca.key to {state_dir} on a \
-             host without a limit, and run `warren hosts add --replace {issuer} USER@HOST` there"
+            "Start {issuer}, or check the way to it. If it is gone for good, run `warren up --restore FILE` with its backup on a \
+             new machine. If you have only ca.key, copy that to {state_dir} on a host without a limit, and run \
+             `warren hosts add --replace {issuer} USER@HOST` there"
         ),
         None => format!(
             "Copy the backup of ca.key to {state_dir} on a host without a limit. If there is no backup, read \"The last \
@@ -183,8 +184,9 @@ fn few_issuers(view: &View, config: &Config, ca_host: Option<&HostId>) -> Option
         }
 
         let fix = format!(
-            "start it, or check the way to it; only if it is gone for good, copy the backup of ca.key to another host's state \
-             directory, and run `warren hosts add --replace {only} USER@HOST` there"
+            "start it, or check the way to it; only if it is gone for good, run `warren up --restore FILE` with its \
+             backup on a new machine, or else copy its ca.key to another host's state directory, and run \
+             `warren hosts add --replace {only} USER@HOST` there"
         );
         return Some(
             Finding::warning("issuer-dead", only, what + ", and it is dead", fix).follows_from_silence(),
@@ -211,7 +213,7 @@ fn second_region(config: &Config, view: &View) -> Option<Finding> {
     );
     let fix = format!(
         "To return, copy ca.key to /var/lib/warren on a host of that region, and run `warren hosts add --replace {host} root@{}` \
-         there. With a file from `warren backup`, run `warren down` and `warren up --restore FILE` here instead. If you want \
+         there, with the lost host's name if that was not {host}. With a file from `warren backup`, run `warren down` and `warren up --restore FILE` here instead. If you want \
          the new region, run `{command}`",
         config.underlay.address
     );

@@ -127,7 +127,8 @@ impl GuestRow {
         let host = &self.host;
         match self.state {
             GuestState::Connected | GuestState::Offline | GuestState::NeverConnected => format!(
-                "switch its tunnel on, and let UDP reach {} through the firewalls of {host} and of its provider",
+                "switch its tunnel on, and let UDP reach {} through the firewalls of {host} and of its provider; \
+                 `warren status` there says if its file is outdated",
                 self.endpoint.as_deref().unwrap_or_default()
             ),
             GuestState::Expired => format!("add it again on {host}, and give the device the new file"),
