@@ -1,6 +1,7 @@
 //! New machines in the place of lost ones.
 
 use serde_json::json;
+use tests::checks::findings::repair_in_shell;
 use tests::machines::machine::{Init, Machine};
 use tests::{Lab, eventually, seconds, want};
 
@@ -15,6 +16,8 @@ fn one_command_replaces_the_first_host() {
     a.warren("allow --network shop web db:5432").ok();
     let backup = a.run("cat /var/lib/warren/ca.key").stdout;
     let survivor = b.attach("survivor");
+    // The token that `warren up` has printed ends with its host.
+    let unused_invitation = a.warren("invite ls -o name").ok().stdout.trim().to_owned();
 
     let new = bare(&b, Init::Systemd, "fresh");
     new.connect(&lab, 3);
@@ -39,6 +42,9 @@ fn one_command_replaces_the_first_host() {
 
     new.attach("successor");
     new.reaches("successor", &survivor);
+    let forgotten =
+        repair_in_shell("access-lost", seconds(30), |line| new.warren(line.trim_start_matches("warren ")));
+    assert_eq!(forgotten.stdout, format!("forgot the invitation {unused_invitation}\n"));
     eventually(seconds(30), "nothing is left to do", || {
         let status = new.warren("status --all");
         want(status.stdout == "2 of 2 hosts answered\n\nNothing to do.\n", status)
