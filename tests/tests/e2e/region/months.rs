@@ -20,6 +20,14 @@ fn first_step(machine: &Machine, words: &str) -> String {
     })
 }
 
+#[track_caller]
+fn wait_for_event(machine: &Machine, words: &str) {
+    eventually(seconds(40), words, || {
+        let events = machine.warren("events");
+        want(events.stdout.contains(words), events)
+    });
+}
+
 /// Unplugs a machine, and removes it from the region once it is dead.
 #[track_caller]
 fn lose_host(lost: &Machine, name: &str, other: &Machine) {
@@ -43,7 +51,9 @@ fn a_new_machine_takes_the_name_of_a_removed_host() {
 
     // Until its name is taken, a removed host may return.
     lose_host(&old, "worker", &c);
+    wait_for_event(&a, "host worker is dead");
     old.run("nft delete table inet off").ok();
+    wait_for_event(&a, "host worker is alive again");
     a.reaches("one", &before);
     new.warren(&up).refused(6, &["belongs to another machine"]);
 
