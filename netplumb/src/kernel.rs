@@ -417,6 +417,8 @@ pub struct FoundInterface {
     pub private_key: PrivateKey,
     /// The network's subnet, taken from the interface's route. None if the route is missing.
     pub subnet: Option<Ipv4Net>,
+    /// Whether the engine runs it for this member. Otherwise it only has the member's mark, which a container can forge.
+    pub is_in_engine: bool,
 }
 
 /// A route in a container.

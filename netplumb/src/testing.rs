@@ -302,7 +302,7 @@ impl Kernel for MemoryKernel {
                 IpNet::V4(subnet) => Some(*subnet),
                 IpNet::V6(_) => None,
             });
-            Some(FoundInterface { member, netns, inode, ifname, private_key, subnet })
+            Some(FoundInterface { member, netns, inode, ifname, private_key, subnet, is_in_engine: true })
         });
         found.collect()
     }

@@ -53,7 +53,8 @@ fn search_netns(
         if let Some(private_key) = wireguard.private_key(member, &link)? {
             let (member, netns) = (member.clone(), netns.clone());
             let subnet = subnet(&mut rtnl, link.index)?;
-            found.push(FoundInterface { member, netns, inode, ifname, private_key, subnet });
+            let is_in_engine = matches!(wireguard, Wireguard::Userspace(_));
+            found.push(FoundInterface { member, netns, inode, ifname, private_key, subnet, is_in_engine });
         }
     }
     Ok(found)

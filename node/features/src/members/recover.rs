@@ -165,8 +165,7 @@ impl<K: Kernel> Recovery<K> {
             .map(|r| (r.member, (r.network, r.record)))
             .collect();
         let ids = lost.keys().map(MemberId::to_string).collect();
-        let mut found = self.kernel.find_interfaces(&ids).await;
-        found.retain(|interface| !state.journal.live().any(|entry| is_interface_of(interface, entry)));
+        let found = self.kernel.find_interfaces(&ids).await;
         tracing::debug!(?ids, interfaces = found.len(), "searched for the members that the journal lacks");
 
         let rebuild = move |local: &mut HostState| {
@@ -220,22 +219,15 @@ fn askable_hosts(local: &HostState) -> impl Iterator<Item = HostId> {
     hosts.map(|(host, _)| host.clone())
 }
 
-fn is_interface_of(interface: &FoundInterface, entry: &Entry) -> bool {
-    interface.netns.cookie == entry.netns.cookie && interface.ifname == entry.ifname
-}
-
-/// A member's interface. It may have a newer key than the record, because it gets a new key first. The mark on an
-/// interface is only a short hash of the member id, so the key decides among several.
+/// A member's interface. One in the engine may have a newer key than the record, because it gets a new key first. For
+/// one in the kernel, only the published key proves that it is the member's.
 fn choose_interface<'a>(
     found: &'a [FoundInterface],
     member: &MemberId,
     published_key: PublicKey,
 ) -> Option<&'a FoundInterface> {
-    let marked = Vec::from_iter(found.iter().filter(|interface| interface.member == member.as_str()));
-    match marked[..] {
-        [only] => Some(only),
-        _ => marked.into_iter().find(|interface| interface.private_key.public().0 == published_key.0),
-    }
+    let mut marked = found.iter().filter(|interface| interface.member == member.as_str());
+    marked.find(|interface| interface.is_in_engine || interface.private_key.public().0 == published_key.0)
 }
 
 fn rebuild_entry(
@@ -340,21 +332,23 @@ mod tests {
             ifname: "wg0".to_owned(),
             private_key: PrivateKey([key; 32]),
             subnet: None,
+            is_in_engine: false,
         }
     }
 
     #[test]
-    fn the_published_key_decides_only_among_several_interfaces() {
+    fn only_an_interface_in_the_engine_may_have_another_key_than_the_published_one() {
         let member = MEMBER.parse().unwrap();
         let published_key = PublicKey(PrivateKey([1; 32]).public().0);
         let current = interface(MEMBER, 1);
-        let rotated = interface(MEMBER, 2);
+        let rotated = FoundInterface { is_in_engine: true, ..interface(MEMBER, 2) };
+        let forged = interface(MEMBER, 3);
         let foreign = interface("00000000000000bb", 1);
 
         for (found, expected) in [
             (vec![foreign.clone(), rotated.clone()], Some(&rotated)),
-            (vec![rotated.clone(), current.clone()], Some(&current)),
-            (vec![rotated.clone(), interface(MEMBER, 3)], None),
+            (vec![forged.clone(), current.clone()], Some(&current)),
+            (vec![forged], None),
             (vec![foreign], None),
         ] {
             assert_eq!(choose_interface(&found, &member, published_key), expected, "{found:?}");

@@ -300,6 +300,38 @@ fn a_host_without_state_and_engine_recovers_keys_from_the_kernel() {
 
 #[test]
 #[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
+fn a_forged_interface_does_not_inherit_a_lost_member() {
+    let lab = Lab::new("forged-mark");
+    let hosts = lab.region_with_backend(&["a", "b"], "kernel");
+    let host = &hosts[0];
+    let survivor = host.container("survivor");
+    let kept = survivor.join(PN, AP, "web");
+    let victim = host.container("victim");
+    let lost = victim.join(PN, AP, "web");
+
+    let key_file = host.dir().join("forged.key");
+    std::fs::write(&key_file, UNKNOWN_KEY).unwrap();
+    let stranger = host.container("stranger");
+
+    host.kill_agent();
+    host.kill_engine();
+    std::fs::remove_dir_all(host.dir().join("state")).unwrap();
+    // A forger can copy everything about the interface but its key.
+    victim.netns().run(&format!("wg set wg0 private-key {}", key_file.display()));
+    victim.netns().run(&format!("ip link set wg0 netns {}", stranger.netns().path().display()));
+    victim.destroy();
+    host.restart_agent();
+
+    let events = eventually(seconds(10), "the search has ended", || {
+        let events = host.warren(&["events"]).stdout;
+        if events.contains(&kept.member) { Ok(events) } else { Err(events) }
+    });
+    assert!(!events.contains(&lost.member), "{events}");
+    assert_eq!(stranger.netns().run("ip -4 address show dev wg0"), "");
+}
+
+#[test]
+#[ignore = "needs WireGuard in the kernel: make e2e-kernel"]
 fn a_host_switches_between_the_backends() {
     let fixture = Fixture::new("switched", ["userspace", "kernel"]);
     let host = &fixture.hosts[0];
