@@ -86,3 +86,25 @@ fn a_refused_restore_changes_nothing() {
     b.run("warren up").ok();
     repair_in_shell("region-new", seconds(10), |line| b.run(line));
 }
+
+#[test]
+fn a_restore_names_the_settings_with_the_former_address() {
+    let lab = Lab::new("old-address");
+    let old = with_binary(&lab, 1, None);
+    let settings =
+        "[gossip]\nlisten = '192.0.2.1:7946'\n[relay]\ntcp_port = 443\ntcp_listen = '192.0.2.1:8443'\n";
+    old.run("mkdir -p /etc/warren").ok();
+    fs::write(old.file("/etc/warren/agent.toml"), settings).unwrap();
+    old.run("warren up --region lab && warren backup file").ok();
+
+    let new = with_binary(&lab, 9, None);
+    fs::copy(old.file("/root/file"), new.file("/root/file")).unwrap();
+    drop(old);
+
+    let restored = new.run("warren up --restore file");
+    restored.refused(1, &["check that `gossip.listen`", "check that `relay.tcp_listen`"]);
+
+    new.run("sed -i s/192.0.2.1:/192.0.2.9:/ /etc/warren/agent.toml && warren up").ok();
+    wait_until_healthy(&new);
+    new.run("ss -ltn | grep 192.0.2.9:8443").ok();
+}
