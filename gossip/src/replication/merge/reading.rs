@@ -18,6 +18,7 @@ use crate::records::record::{
 };
 use crate::records::shared::shared;
 use crate::records::view::{HostRecords, RecordSource};
+use crate::trust::key::VerifyingKey;
 
 impl ViewBuilder {
     /// Reads a state that [`changed_states`](Self::changed_states) returned or that was just written.
@@ -50,8 +51,20 @@ impl ViewBuilder {
             records,
         });
         match accepted {
-            Some(accepted) => self.accept(state.node_id(), accepted, now),
+            Some(accepted) => {
+                self.forget_predecessors_liveness(node_id, &accepted, now);
+                self.accept(state.node_id(), accepted, now);
+            }
             None => self.defer(state),
+        }
+    }
+
+    /// A new machine starts as alive, like any new host, even if it has the name of a dead one.
+    fn forget_predecessors_liveness(&mut self, node_id: &str, accepted: &Accepted, now: Instant) {
+        let Some(track) = self.hosts.get_mut(node_id) else { return };
+        if track.accepted().is_some_and(|before| accepted.is_successor_of(before)) {
+            tracing::debug!(host = %node_id, "a new machine has taken the name of a host");
+            track.tracker = LivenessTracker::new(accepted.generation, now);
         }
     }
 
@@ -109,18 +122,15 @@ impl ViewBuilder {
     fn accept(&mut self, node_id: &Arc<str>, accepted: Accepted, now: Instant) {
         let Some(track) = self.hosts.get_mut(node_id) else { return };
         track.pending = track.pending.split_off(&(accepted.generation + 1));
-        let (host, generation, records) =
-            (accepted.host.clone(), accepted.generation, accepted.records.clone());
-        let before = track.accepted.replace(accepted);
+        let before = track.accepted.replace(accepted.clone());
         self.changed.insert(node_id.clone());
         if let Some(before) = before {
-            if before.host != host {
+            if before.host != accepted.host {
                 self.dropped.insert(before.host.clone());
             }
             // The members of a replaced machine are not coming back.
-            let key = |records: &HostRecords| records.seal.as_ref().and_then(Seal::key);
-            if before.generation == generation || key(&before.records) == key(&records) {
-                self.note_vanished(&before, &records, now);
+            if !accepted.is_successor_of(&before) {
+                self.note_vanished(&before, &accepted.records, now);
             }
         }
     }
@@ -206,6 +216,15 @@ fn shared_records<'a>(
 }
 
 impl Accepted {
+    /// Whether this is another machine with the same name. A host keeps its key when it restarts or is restored.
+    fn is_successor_of(&self, before: &Accepted) -> bool {
+        self.generation != before.generation && self.key() != before.key()
+    }
+
+    fn key(&self) -> Option<VerifyingKey> {
+        self.records.seal.as_ref()?.key()
+    }
+
     /// The accepted member record with this key, if its version in `state` shows that it has not been written since.
     fn unchanged_member(&self, key: &str, state: StoredState<'_>) -> Option<Record> {
         state.version_of(key).filter(|version| *version <= self.version)?;

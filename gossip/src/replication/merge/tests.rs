@@ -1,3 +1,4 @@
+mod successors;
 mod versions;
 
 use tokio::time::Instant;
