@@ -2,6 +2,8 @@
 
 #[cfg(test)]
 mod capacity_tests;
+#[cfg(test)]
+mod departure_tests;
 mod features;
 #[cfg(test)]
 mod finding_tests;

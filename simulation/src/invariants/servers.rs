@@ -10,7 +10,7 @@ use node::host::projection::PATIENCE;
 
 use crate::cluster::{Cluster, ExpectedMember, HostState};
 
-/// How much later than its container's grace period a member may cease to be starting.
+/// How late an agent may act on the end of a container's grace period, or of its own probation.
 const LATE: Duration = Duration::from_secs(3);
 
 /// A new member with `warren.balance=always` is starting until it listens, and no member is for longer than its grace
@@ -89,6 +89,12 @@ pub fn check_open_connections(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether an agent is so new that it spares connections to addresses that it has not witnessed.
+fn is_on_probation(cluster: &Cluster, host: usize) -> bool {
+    let probation = cluster.timings.claim_retention + LATE;
+    matches!(cluster.hosts[host].state, HostState::Running(since) if since.elapsed() < probation)
+}
+
 /// In a quiet region, no connection is left to an address that nobody has.
 pub fn check_hanging_connections(cluster: &Cluster) -> anyhow::Result<()> {
     for (id, (_, address)) in &cluster.servers.connections {
@@ -101,7 +107,7 @@ pub fn check_hanging_connections(cluster: &Cluster) -> anyhow::Result<()> {
         let is_held = records.any(|(network, of)| {
             (network, of.address) == (client.entry.network, *address) && of.state != MemberState::Released
         });
-        let is_sure = state.view.complete && !state.view.isolated;
+        let is_sure = state.view.complete && !state.view.isolated && !is_on_probation(cluster, client.host);
         ensure!(
             is_held || !is_sure || !is_connected(cluster, client),
             "{id} is still connected to {address}"

@@ -1,6 +1,8 @@
 //! Aborts TCP connections to addresses that have been released. If the container at the other end could not close them,
 //! as after a power cut, they would hang for a quarter of an hour. The addresses of a host that is only silent stay held.
 
+mod probation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -10,12 +12,14 @@ use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
 use node_agent::{AgentState, Handle, Registry, TICK, interval};
+use node_state::error::Error;
 use node_state::finding::Finding;
 use node_state::host::model::Entry;
 use node_state::host::projection;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use self::probation::Probation;
 use super::recover::Recovery;
 
 /// Listing a container's sockets scans those of the whole host. A pause after each round keeps that cheap on a full host.
@@ -65,7 +69,7 @@ impl KnownAddresses {
     }
 
     /// Whether a member's peer is an address of its network that nobody holds.
-    fn is_gone(&self, entry: &Entry, peer: IpAddr) -> bool {
+    fn is_gone(&self, entry: &Entry, peer: IpAddr, probation: Option<&Probation>) -> bool {
         let address = match peer {
             IpAddr::V4(address) => address,
             IpAddr::V6(address) if projection::ula(entry.network).contains(&address) => {
@@ -76,6 +80,7 @@ impl KnownAddresses {
         entry.claim.subnet.contains(&address)
             && !self.held.contains(&address)
             && (self.is_complete || self.released.contains(&address))
+            && !probation.is_some_and(|probation| probation.spares(entry.network, address))
     }
 }
 
@@ -100,7 +105,10 @@ async fn follow<K: Kernel>(
     kernel: Arc<K>,
     recovery: Arc<Recovery<K>>,
     failure: watch::Sender<Option<FailedAbort>>,
-) {
+) -> Result<(), Error> {
+    // Like the member of a host that has lost its journal, an unknown one may still turn up.
+    let claim_retention = handle.change(|local| local.settings.timings.claim_retention).await?;
+    let mut probation = Some(Probation::until(Instant::now() + claim_retention));
     let (mut tick, mut seen, mut before) = (interval(TICK), std::sync::Weak::new(), BTreeMap::new());
     let mut is_recovering = recovery.is_pending();
     loop {
@@ -111,12 +119,22 @@ async fn follow<K: Kernel>(
             before.clear();
         }
 
+        // So have the connections that the probation has spared.
+        if probation.take_if(|probation| probation.ends_at <= Instant::now()).is_some() {
+            seen = std::sync::Weak::new();
+            before.clear();
+        }
+
         let view = Arc::downgrade(&handle.state.borrow().view);
         if std::mem::replace(&mut seen, view).ptr_eq(&seen) {
             continue;
         }
         let (state, started) = (handle.snapshot(), Instant::now());
         let now = KnownAddresses::of(&state);
+        if let Some(probation) = &mut probation {
+            probation.witness(&state.view, |network| now.contains_key(network));
+        }
+
         let shrunk =
             now.iter().filter(|(id, now)| before.get(*id).is_none_or(|before| now.may_have_lost_any(before)));
         let shrunk = BTreeSet::from_iter(shrunk.map(|(id, _)| *id));
@@ -132,12 +150,12 @@ async fn follow<K: Kernel>(
                     continue;
                 }
             };
-            peers.retain(|peer| now[&entry.network].is_gone(entry, *peer));
+            peers.retain(|peer| now[&entry.network].is_gone(entry, *peer, probation.as_ref()));
             if !peers.is_empty() {
                 // A member may have joined and connected since the snapshot.
                 let latest =
                     KnownAddresses::of(&handle.snapshot()).remove(&entry.network).unwrap_or_default();
-                peers.retain(|peer| latest.is_gone(entry, *peer));
+                peers.retain(|peer| latest.is_gone(entry, *peer, probation.as_ref()));
                 let result = kernel.abort_connections(&entry.netns, &peers).await;
                 failure.send_replace(result.err().map(|error| FailedAbort {
                     member: entry.member.clone(),
