@@ -114,6 +114,11 @@ fn twenty_removals_reach_a_host_that_was_off_and_delay_no_rotation() {
     for number in 0..20 {
         let worker = lab.host(&format!("w{number}"));
         worker.restart_agent();
+        // A worker is killed at the end of this round, and is ready before its records have left.
+        eventually(seconds(30), "host a knows the worker", || {
+            let rows = get(a, "hosts");
+            want(rows.as_array().unwrap().iter().any(|row| row["host"] == worker.name()), &rows)
+        });
         names.push(worker.name().to_owned());
     }
     off.wait_hosts(3);
