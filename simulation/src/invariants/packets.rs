@@ -151,8 +151,11 @@ fn may_be_unreachable(
 ) -> bool {
     let has_conflict = |host: usize, member: &ExpectedMember| {
         let address = (member.entry.network, member.entry.address);
-        let state = cluster.hosts[host].agent_state();
-        state.is_some_and(|state| conflicting_addresses(&state.view).contains(&address))
+        match cluster.hosts[host].agent_state() {
+            Some(state) => conflicting_addresses(&state.view).contains(&address),
+            // The kernel keeps what the last agent has made of a conflict.
+            None => cluster.model.had_conflict(member),
+        }
     };
     let hosts = [sender.host, receiver.host];
     if hosts.iter().any(|host| has_conflict(*host, sender) || has_conflict(*host, receiver)) {
