@@ -23,6 +23,7 @@ use crate::trust::{Trust, TrustStore, Untrusted};
 pub(super) const JOIN_ALPN: &[u8] = b"warren-join/1";
 
 /// The cryptography provider. The process-wide default is not used, as another crate may have set it.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but neither has WireGuard")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -13,6 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use super::ApiAccess;
 
 pub(super) fn client_config(access: &ApiAccess) -> anyhow::Result<ClientConfig> {
+    #[expect(deprecated, reason = "the agent links only ring, which has no post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
