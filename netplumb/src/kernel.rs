@@ -390,6 +390,8 @@ pub struct Container {
     pub is_host: bool,
     /// Names of its interfaces.
     pub links: BTreeSet<String>,
+    /// Those that a program such as gVisor has taken from the kernel, by their [group](crate::netlink::interface_group).
+    pub taken_links: BTreeMap<u32, String>,
     /// Its addresses with their prefix lengths.
     pub addresses: Vec<IpNet>,
     /// Its routes, excluding default routes, our own routes and the `local` table.

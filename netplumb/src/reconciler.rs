@@ -71,6 +71,12 @@ impl<K: Kernel> Reconciler<K> {
         &self.kernel
     }
 
+    /// The members that get no packets, because their container [bypasses the kernel](crate::observed::ObservedContainer::bypasses_kernel).
+    pub fn cut_off_members(&self) -> impl Iterator<Item = &str> {
+        let members = self.known.networks.values().flat_map(|network| &network.members);
+        members.filter_map(|(id, member)| member.container.as_ref()?.bypasses_kernel.then_some(id.as_str()))
+    }
+
     /// Makes the kernel match `desired`, touching only objects in `owned`. Observes only objects whose state is not
     /// cached.
     pub async fn reconcile(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {

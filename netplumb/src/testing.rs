@@ -116,6 +116,7 @@ impl MemoryKernel {
             inode: host.cookies,
             is_host: false,
             links: BTreeSet::from(["lo".to_owned()]),
+            taken_links: BTreeMap::new(),
             addresses: Vec::new(),
             routes: Vec::new(),
             ipv6: true,

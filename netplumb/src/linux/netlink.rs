@@ -4,6 +4,7 @@
 //! open. Sockets in containers are closed after each operation, because they would keep the namespace alive.
 
 mod apply;
+mod bypass;
 mod container;
 mod echo;
 pub mod guest;
@@ -28,7 +29,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
@@ -36,8 +37,9 @@ pub use underlay::{
     default_address, delivery_error, has_carrier, host_addresses, host_routes, interface_with, is_reachable,
     source_address, underlay_mtu,
 };
-pub use wireguard::remove_returned_interface;
+pub use wireguard::{interface_group, remove_returned_interface};
 
+use self::bypass::BypassWatch;
 use self::socket::Rtnl;
 use self::tiebreaks::Tiebreaks;
 use self::watch::NamespaceWatch;
@@ -83,6 +85,10 @@ struct Host {
     sockets: Mutex<BTreeMap<String, (u64, Rtnl)>>,
     /// Reports changes in the namespaces of owned objects.
     watch: NamespaceWatch,
+    /// Unset for as long as it cannot be started.
+    bypass_watch: OnceLock<BypassWatch>,
+    /// Why one of those two watches does not run.
+    watch_error: Mutex<Option<String>>,
     wireguard: Wireguard,
     tiebreaks: Mutex<Tiebreaks>,
     tables: MemberTables,
@@ -116,17 +122,26 @@ impl NetlinkKernel {
             }
             (Backend::Userspace, _) | (Backend::Auto, false) => Wireguard::Userspace(engine),
         };
-        Ok(NetlinkKernel(Arc::new(Host {
+        let host = Host {
             namespaces: Namespaces::new(&run_dir.into()),
             underlay: Mutex::new(Rtnl::open().map_err(failed)?),
             sockets: Mutex::default(),
-            watch: NamespaceWatch::open(),
+            watch: NamespaceWatch::default(),
+            bypass_watch: OnceLock::new(),
+            watch_error: Mutex::default(),
             wireguard,
             tiebreaks: Mutex::default(),
             tables: MemberTables::new().map_err(failed)?,
             cookie: netns::cookie().map_err(failed)?,
             nf_tables: nft::is_supported(),
-        })))
+        };
+        host.start_watches();
+        Ok(NetlinkKernel(Arc::new(host)))
+    }
+
+    /// Why only audits find what other programs change in containers. None if the kernel reports such changes.
+    pub fn watch_error(&self) -> Option<String> {
+        self.0.watch_error.lock().clone()
     }
 
     /// Whether WireGuard runs in the kernel rather than in the engine.
@@ -278,7 +293,13 @@ impl Kernel for NetlinkKernel {
             if matches!(host.wireguard, Wireguard::Kernel) {
                 host.tiebreaks.lock().follow(&owned, &host.namespaces, &runtime);
             }
+            host.start_watches();
             host.watch.follow(&host.locations(&owned), &host.underlay);
+            if let Some(watch) = host.bypass_watch.get() {
+                let members =
+                    BTreeSet::from_iter(owned.networks.values().flat_map(BTreeMap::keys).map(String::as_str));
+                watch.retain(|member| members.contains(member));
+            }
             Ok(())
         });
         // Only fails while the agent is shutting down.
@@ -357,6 +378,22 @@ impl Kernel for NetlinkKernel {
 }
 
 impl Host {
+    /// Starts the watches that do not run yet.
+    fn start_watches(&self) {
+        let mut last_error = self.watch_error.lock();
+        let mut started = self.watch.open();
+        if started.is_ok() && self.bypass_watch.get().is_none() {
+            started =
+                BypassWatch::start(self.namespaces.clone()).map(|watch| _ = self.bypass_watch.set(watch));
+        }
+
+        let error = started.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| last_error.is_none()) {
+            tracing::warn!(error, "cannot watch namespaces: only audits will find changes by other programs");
+        }
+        *last_error = error;
+    }
+
     fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {
         underlay::mtu_at(&mut self.underlay.lock(), address)
     }

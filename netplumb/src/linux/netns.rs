@@ -281,7 +281,7 @@ fn sysctl(name: &str) -> PathBuf {
 }
 
 /// The agent's own namespaces, mounted in one directory.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Namespaces {
     /// `<run_dir>/netns/`.
     pub(crate) directory: PathBuf,

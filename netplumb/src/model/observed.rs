@@ -154,6 +154,8 @@ pub struct Ethernet {
 pub struct ObservedContainer {
     /// IPv6 is available. Individual interfaces may still have it disabled.
     pub ipv6: bool,
+    /// A program such as gVisor handles the container's packets in place of the kernel, so nftables sees none of them.
+    pub bypasses_kernel: bool,
     /// `lo` is up.
     pub loopback: bool,
     /// Our `unreachable` routes.
@@ -370,6 +372,10 @@ impl ObservedBinding {
         match change {
             BindingChange::Ethernet { address } => {
                 (ethernet.up, ethernet.addresses) = (true, BTreeSet::from([*address]));
+            }
+            BindingChange::EthernetDown => {
+                ethernet.up = false;
+                self.neighbours.clear();
             }
             BindingChange::Neighbours(entries) if entries.len() < self.neighbours.len() / 16 => {
                 self.neighbours.extend(entries)

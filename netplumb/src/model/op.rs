@@ -120,6 +120,8 @@ pub enum BindingChange {
         /// The member's address with the subnet's prefix length.
         address: Ipv4Net,
     },
+    /// Sets `eth0` down, so that no packet reaches the member.
+    EthernetDown,
     /// Sets permanent neighbour entries.
     Neighbours(BTreeMap<Ipv4Addr, Mac>),
     /// Removes neighbour entries.
@@ -268,6 +270,7 @@ impl Op {
                 BindingChange::LocalFdbEntry { .. } => "local-fdb",
                 BindingChange::RemoveLocalFdbEntry { .. } => "remove-local-fdb",
                 BindingChange::Ethernet { .. } => "binding-address",
+                BindingChange::EthernetDown => "binding-down",
                 BindingChange::Neighbours(_) => "neighbours",
                 BindingChange::RemoveNeighbours(_) => "remove-neighbours",
             },

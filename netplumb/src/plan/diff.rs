@@ -149,6 +149,14 @@ impl MemberDiff<'_, '_> {
         network: &Network,
     ) {
         let binding = current.binding.as_ref();
+        if current.container.as_ref().is_some_and(|container| container.bypasses_kernel) {
+            // No filter would apply in this container, so nothing may reach it.
+            if binding.and_then(|binding| binding.ethernet.as_ref()).is_some_and(|ethernet| ethernet.up) {
+                self.remove_from_binding(BindingChange::EthernetDown);
+            }
+            return;
+        }
+
         let alias = &network.fabric.alias;
         if binding.is_none_or(|current| current.alias != *alias || !current.sysctls_ok) {
             self.add_to_binding(BindingChange::Namespace { alias: alias.clone() });

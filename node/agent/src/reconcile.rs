@@ -99,6 +99,7 @@ pub(super) async fn reconcile<K: Kernel>(
         let reported = KernelStatus {
             flushed: flushed.clone(),
             altered: altered.clone(),
+            cut_off: reconciler.cut_off_members().filter_map(|id| id.parse().ok()).collect(),
             ..kernel_status(&target, &report)
         };
         for error in &reported.errors {

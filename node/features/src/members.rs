@@ -17,6 +17,7 @@ mod builds;
 mod capacity;
 mod confirm;
 mod containers;
+pub(crate) mod cut_off;
 mod departures;
 mod drain;
 mod endpoints;

@@ -151,6 +151,10 @@ impl Host {
                     set_binding_address(rtnl, *address)
                 })
             }
+            BindingChange::EthernetDown => self.with_socket(binding, "set eth0 down", |rtnl| {
+                let index = rtnl.index(ETHERNET)?;
+                rtnl.set_link_down(index)
+            }),
             BindingChange::Neighbours(entries) => self.with_socket(binding, "set neighbours", |rtnl| {
                 let index = rtnl.index(ETHERNET)?;
                 rtnl.set_neighbours(index, entries)

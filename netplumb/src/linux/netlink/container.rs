@@ -1,7 +1,7 @@
 //! A member's objects in its container. Each function opens its sockets in the container's namespace and
 //! closes them before it returns.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net};
 use netlink_packet_route::link::LinkAttribute;
 
+use super::bypass::PacketReaders;
 use super::link::{LOOPBACK, Link, check_ifname};
 use super::route::RouteFilter;
 use super::socket::Rtnl;
@@ -287,7 +288,10 @@ fn observe_objects(
     let routes = rtnl.routes(RouteFilter::Owned)?.into_iter();
     let (unreachable, through): (Vec<_>, Vec<_>) = routes.partition(|route| route.unreachable);
     container.unreachable = unreachable.into_iter().map(|route| route.destination).collect();
-    let Some(link) = rtnl.link(&interface.ifname)? else { return Ok(container) };
+    let link = rtnl.link(&interface.ifname)?;
+    container.bypasses_kernel =
+        PacketReaders::find(rtnl)?.bypass_kernel(link.as_ref().map(|link| link.index));
+    let Some(link) = link else { return Ok(container) };
     container.interface = wireguard.observe(member, &link)?;
     let Some(observed) = &mut container.interface else { return Ok(container) };
     let addresses = rtnl.addresses()?.into_iter().filter(|(index, _)| *index == link.index);
@@ -314,6 +318,13 @@ pub(crate) fn inspect(netns: NetnsRef, inode: u64, is_host: bool, nf_tables: boo
         .map(|route| Route { destination: route.destination, device: route.index.and_then(name) })
         .collect();
     let addresses = rtnl.addresses()?.into_iter().map(|(_, address)| address).collect();
+
+    let readers = PacketReaders::find(&mut rtnl)?;
+    let mut taken_links = BTreeMap::new();
+    for link in links.values().filter(|link| readers.have_taken(link.index)) {
+        taken_links.insert(link.group, link.name.clone());
+    }
+
     Ok(Container {
         netns,
         inode,
@@ -324,6 +335,7 @@ pub(crate) fn inspect(netns: NetnsRef, inode: u64, is_host: bool, nf_tables: boo
         nf_tables,
         has_leftovers: !owned.is_empty() || nft::exists(),
         links: links.into_keys().collect(),
+        taken_links,
     })
 }
 

@@ -193,6 +193,11 @@ impl Rtnl {
         self.set(if up { link.up() } else { link })
     }
 
+    /// Sets a link down. The kernel then removes its routes and neighbours.
+    pub(crate) fn set_link_down(&mut self, index: u32) -> io::Result<()> {
+        self.set(LinkUnspec::new_with_index(index).down())
+    }
+
     /// Removes a link if it exists.
     pub(crate) fn delete_link(&mut self, name: &str) -> io::Result<()> {
         match self.link(name)? {

@@ -15,7 +15,8 @@ use crate::error::Error;
 use crate::kernel::{Location, Traffic};
 use crate::linux::netns;
 use crate::model::observed::{
-    Bridge, Ethernet, Observed, ObservedBinding, ObservedFabric, ObservedMember, ObservedNetwork, Vxlan,
+    Bridge, Ethernet, Observed, ObservedBinding, ObservedContainer, ObservedFabric, ObservedMember,
+    ObservedNetwork, Vxlan,
 };
 use crate::model::state::{Mac, OwnedMember, OwnedObjects, Vtep};
 
@@ -34,17 +35,36 @@ impl Host {
         &self,
         owned_members: &BTreeMap<String, OwnedMember>,
     ) -> Result<BTreeMap<String, ObservedMember>, Error> {
-        let member =
-            |(id, owned_member): (&String, &OwnedMember)| -> Result<(String, ObservedMember), Error> {
-                let container = super::container::observe(
-                    (&self.wireguard, &self.tables),
-                    id,
-                    &owned_member.interface,
-                    &owned_member.other_prefixes,
-                )?;
-                Ok((id.clone(), ObservedMember { binding: self.observe_binding(id)?, container }))
-            };
-        owned_members.iter().map(member).collect()
+        let mut members = BTreeMap::new();
+        for (id, owned_member) in owned_members {
+            let container = self.observe_container(id, owned_member)?;
+            members.insert(id.clone(), ObservedMember { binding: self.observe_binding(id)?, container });
+        }
+        Ok(members)
+    }
+
+    /// Also starts to watch the container's addresses, before any op can give the member a peer.
+    fn observe_container(&self, id: &str, member: &OwnedMember) -> Result<Option<ObservedContainer>, Error> {
+        let is_in_container = member.interface.netns.cookie != self.cookie;
+        let watch = self.bypass_watch.get().filter(|_| is_in_container);
+        if let Some(watch) = watch {
+            watch.add(id, &member.interface, &self.underlay);
+        }
+
+        let tools = (&self.wireguard, &self.tables);
+        let mut container = super::container::observe(tools, id, &member.interface, &member.other_prefixes)?;
+        if let Some(container) = &mut container {
+            // The host's own programs do not concern an interface that waits there for its runtime.
+            container.bypasses_kernel &= is_in_container;
+        }
+
+        if let Some(watch) = watch
+            && let Some(interface) = container.as_ref().and_then(|container| container.interface.as_ref())
+            && !interface.addresses.iter().any(|address| address.addr().is_ipv4())
+        {
+            watch.suspect(id);
+        }
+        Ok(container)
     }
 
     fn observe_fabric(&self, network: &str) -> Result<Option<ObservedFabric>, Error> {

@@ -41,8 +41,9 @@ const GROUPS: u32 = (libc::RTMGRP_LINK
 const BUFFER_BYTES: usize = 4 << 20;
 
 /// The socket and the namespaces it watches.
+#[derive(Default)]
 pub(crate) struct NamespaceWatch {
-    socket: Option<Socket>,
+    socket: OnceLock<Socket>,
     ready: OnceLock<Option<AsyncFd<OwnedFd>>>,
     /// By path. Paths are stored as strings, which compare much faster.
     watched: Mutex<BTreeMap<OsString, WatchedNetns>>,
@@ -58,18 +59,17 @@ struct WatchedNetns {
 }
 
 impl NamespaceWatch {
-    /// Opens the socket, without watching any namespace yet. If that fails, only audits find changes.
-    pub(crate) fn open() -> NamespaceWatch {
-        let socket = open_socket().inspect_err(|error| {
-            tracing::warn!(%error, "cannot watch namespaces: only audits will find changes by other programs");
-        });
-        let underlay = Notify::new();
-        NamespaceWatch { socket: socket.ok(), ready: OnceLock::new(), watched: Mutex::default(), underlay }
+    /// Opens the socket, unless it is open. Until then, only audits find changes.
+    pub(crate) fn open(&self) -> io::Result<()> {
+        if self.socket.get().is_none() {
+            _ = self.socket.set(open_socket(GROUPS)?);
+        }
+        Ok(())
     }
 
     /// Watches exactly the namespaces at these paths.
     pub(crate) fn follow(&self, wanted: &BTreeMap<OsString, BTreeSet<Location>>, host: &Mutex<Rtnl>) {
-        if self.socket.is_none() {
+        if self.socket.get().is_none() {
             return;
         }
         let mut watched = self.watched.lock();
@@ -89,9 +89,10 @@ impl NamespaceWatch {
         }
     }
 
-    /// Waits until something changes. Never returns if the socket could not be opened.
+    /// Waits until something changes. Never returns if the socket is not open yet.
     pub(crate) async fn changed(&self) -> BTreeSet<Location> {
-        let Some(ready) = self.ready.get_or_init(|| self.register()) else {
+        let Some(socket) = self.socket.get() else { return std::future::pending().await };
+        let Some(ready) = self.ready.get_or_init(|| register(socket)) else {
             return std::future::pending().await;
         };
         loop {
@@ -110,16 +111,10 @@ impl NamespaceWatch {
         self.underlay.notified().await;
     }
 
-    fn register(&self) -> Option<AsyncFd<OwnedFd>> {
-        let same = self.socket.as_ref()?.as_fd().try_clone_to_owned().ok()?;
-        // SAFETY: the `AsyncFd` owns the descriptor and closes it on drop.
-        unsafe { AsyncFd::register_with_interest(same, Interest::READABLE) }.ok()
-    }
-
     /// Reads all pending messages.
     fn drain(&self) -> BTreeSet<Location> {
         let mut locations = BTreeSet::new();
-        let Some(socket) = &self.socket else { return locations };
+        let Some(socket) = self.socket.get() else { return locations };
         let mut buffer = vec![0; 64 * 1024];
         loop {
             match receive(socket.as_fd(), &mut buffer) {
@@ -166,7 +161,14 @@ impl NamespaceWatch {
     }
 }
 
-fn open_socket() -> io::Result<Socket> {
+fn register(socket: &Socket) -> Option<AsyncFd<OwnedFd>> {
+    let same = socket.as_fd().try_clone_to_owned().ok()?;
+    // SAFETY: the `AsyncFd` owns the descriptor and closes it on drop.
+    unsafe { AsyncFd::register_with_interest(same, Interest::READABLE) }.ok()
+}
+
+/// Opens a socket that receives the messages of these multicast groups from all namespaces that have an id.
+pub(super) fn open_socket(groups: u32) -> io::Result<Socket> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.set_non_blocking(true)?;
     set_option(&socket, libc::SOL_NETLINK, libc::NETLINK_LISTEN_ALL_NSID, 1)?;
@@ -174,7 +176,7 @@ fn open_socket() -> io::Result<Socket> {
     // In a user namespace, the limit is net.core.rmem_max.
     enlarge(libc::SO_RCVBUFFORCE).or_else(|_| enlarge(libc::SO_RCVBUF))?;
     SockRef::from(&socket).attach_filter(&without_neighbours())?;
-    socket.bind(&SocketAddr::new(0, GROUPS))?;
+    socket.bind(&SocketAddr::new(0, groups))?;
     Ok(socket)
 }
 
@@ -198,7 +200,7 @@ fn without_neighbours() -> [SockFilter; 7] {
 }
 
 /// Receives a datagram and the id of its namespace.
-fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Option<i32>)> {
+pub(super) fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Option<i32>)> {
     let mut control = [0_u64; 8];
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     // SAFETY: all zeroes are a valid msghdr.
@@ -243,7 +245,7 @@ fn is_link_address_or_route(message: &[u8]) -> bool {
 }
 
 /// The id of the namespace at `path`. Assigns one if it has none.
-fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
+pub(super) fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
     let netns = netns::open(path).map_err(io::Error::other)?;
     let descriptor = NsidAttribute::Fd(netns.as_raw_fd() as u32);
     let mut host = host.lock();

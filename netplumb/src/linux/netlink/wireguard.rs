@@ -62,7 +62,7 @@ pub(crate) struct PeerTraffic {
 }
 
 /// The member's mark on its interface: IFLA_GROUP. Never zero, which is the default.
-pub(crate) fn interface_group(member: &str) -> u32 {
+pub fn interface_group(member: &str) -> u32 {
     let hash = Blake2s256::digest(member);
     u32::from_le_bytes([hash[8], hash[9], hash[10], hash[11]]) | 1
 }

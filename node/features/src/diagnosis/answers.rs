@@ -187,6 +187,7 @@ fn own_member(local: &HostState, entry: &Entry, owns_address: bool) -> LocalMemb
         container: entry.container.clone(),
         ifname: entry.ifname.clone(),
         state: entry.state,
+        is_cut_off: entry.is_cut_off,
         address: entry.address,
         owns_address,
         mtu: netplumb::state::wg_mtu(local.desired().mtu),

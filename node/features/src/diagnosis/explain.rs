@@ -95,6 +95,9 @@ pub struct LocalMember {
     /// Its interface in the container.
     pub ifname: String,
     pub state: MemberState,
+    /// Whether it gets no packets, because its container bypasses the kernel's network stack.
+    #[serde(default)]
+    pub is_cut_off: bool,
     pub address: Ipv4Addr,
     /// Whether the member holds the address, as far as this host knows.
     pub owns_address: bool,

@@ -114,6 +114,7 @@ pub(super) fn add_member(
         resolv_conf,
         placement: options.placement,
         is_reported: false,
+        is_cut_off: false,
     };
     capacity::insert(local, entry.clone());
     Ok(AddOutcome::New(Box::new(entry)))

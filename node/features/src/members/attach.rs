@@ -356,6 +356,7 @@ mod tests {
             inode: 1,
             is_host: false,
             links: links.iter().map(|l| l.to_string()).collect(),
+            taken_links: Default::default(),
             addresses: Vec::new(),
             routes: Vec::new(),
             ipv6: true,

@@ -20,6 +20,7 @@ use super::Members;
 use super::add::{self, AddOutcome};
 use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming};
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
+use super::cut_off;
 use super::listeners::Starts;
 use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_rounds_until};
 
@@ -83,6 +84,7 @@ impl<K: Kernel> Members<K> {
         let entry = match self.add_member(&request, deadline, &pending, &mut delay).await? {
             (entry, true) => entry,
             (entry, false) => {
+                cut_off::check(&self.handle, &entry.member, &entry.container)?;
                 // This is the only setting that a repeated attach changes.
                 if options.forward.is_some() {
                     self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await?;
@@ -98,6 +100,7 @@ impl<K: Kernel> Members<K> {
         };
         let ready = async {
             pending.check()?;
+            cut_off::check(&self.handle, &entry.member, &entry.container)?;
             let entry = self.mark_ready(&entry.member).await?;
             pending.check().map(|()| entry)
         };

@@ -10,6 +10,7 @@ use gossip::id::{IdOrName, MemberId, NetworkId};
 use gossip::record::MemberState;
 use ipnet::{IpNet, Ipv4Net};
 use netplumb::kernel::{Container, Kernel, NetnsSource};
+use netplumb::netlink::interface_group;
 use node_agent::dns::DnsService;
 use node_state::error::{Error, ErrorKind};
 use node_state::host::HostState;
@@ -170,6 +171,11 @@ impl<K: Kernel> Members<K> {
 /// the runtime adds it last. The agent must not configure the interface earlier: the runtime fails if the address or
 /// routes are already set.
 fn moved_interface(container: &Container, entry: &Entry) -> Option<String> {
+    // gVisor may have removed the address and the route already.
+    if let Some(ifname) = container.taken_links.get(&interface_group(entry.member.as_str())) {
+        return Some(ifname.clone());
+    }
+
     let has_address = container.addresses.iter().any(|net| net.addr() == entry.address);
     let subnet = IpNet::V4(entry.claim.subnet.trunc());
     let route = container.routes.iter().find(|route| route.destination == subnet)?;

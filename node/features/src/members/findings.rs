@@ -16,13 +16,14 @@ use node_state::host::model::{Entry, Journal};
 use node_state::text::{count, some_names};
 
 use super::attach::NEEDS_BRIDGE;
-use super::{capacity, replicas, volumes};
+use super::{capacity, cut_off, replicas, volumes};
 
 /// How long a member may take to become ready before that is a problem.
 const JOINING_MAX: Duration = Duration::from_secs(20);
 
 pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) -> Vec<Finding> {
     let mut findings = stuck_members(&state.journal, kernel, gossip::unix_ns() / 1_000_000);
+    findings.extend(cut_off::findings(&state.journal));
     findings.extend(flushed_rules(&state.journal, kernel));
     findings.extend(altered_tables(&state.journal, kernel));
     findings.extend(capacity::finding(&state.journal, &state.here.host));

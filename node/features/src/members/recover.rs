@@ -278,6 +278,7 @@ fn rebuild_entry(
         stable_name: None,
         placement: None,
         is_reported: false,
+        is_cut_off: false,
         warnings: Vec::new(),
     }
 }

@@ -75,6 +75,7 @@ pub(super) fn reserve_address(
         stable_name: asked.container,
         placement: None,
         is_reported: false,
+        is_cut_off: false,
         warnings: Vec::new(),
     };
     capacity::insert(local, entry.clone());

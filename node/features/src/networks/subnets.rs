@@ -184,6 +184,7 @@ mod tests {
             inode: 1,
             is_host: false,
             links: Default::default(),
+            taken_links: Default::default(),
             addresses: Vec::new(),
             routes: nets.iter().map(route).collect(),
             ipv6: true,

@@ -64,6 +64,8 @@ pub struct KernelStatus {
     pub failed: BTreeMap<MemberId, Error>,
     /// Members whose container refused the IPv6 address.
     pub without_ipv6: BTreeSet<MemberId>,
+    /// Members that get no packets, because their container bypasses the kernel's network stack.
+    pub cut_off: BTreeSet<MemberId>,
     /// Members whose firewall rules were flushed within the last 10 minutes, and when they were restored.
     pub flushed: BTreeMap<MemberId, Instant>,
     /// The same for the members' other tables, by the kind of operation that restored them.

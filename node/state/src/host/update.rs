@@ -39,6 +39,7 @@ impl HostState {
                 || self.kernel.unbalanced != kernel.unbalanced;
             self.kernel = kernel;
             self.remove_refused_ipv6();
+            self.note_cut_off_members();
             self.finish_teardown();
         }
     }
@@ -207,6 +208,25 @@ impl HostState {
         let refused: Vec<Entry> = self.journal.live().filter(refused).cloned().collect();
         for entry in &refused {
             self.change_entry(Entry { ipv6: false, address6: None, ..entry.clone() });
+        }
+    }
+
+    /// Takes the members that the reconciler has cut off out of DNS, and puts back those that it no longer cuts off.
+    fn note_cut_off_members(&mut self) {
+        if self.kernel.revision == 0 {
+            return;
+        }
+
+        let mut changed = Vec::new();
+        for entry in self.journal.live() {
+            let is_cut_off = self.kernel.cut_off.contains(&entry.member);
+            let is_known = is_cut_off || !self.kernel.failed.contains_key(&entry.member);
+            if is_known && entry.is_cut_off != is_cut_off {
+                changed.push(Entry { is_cut_off, ..entry.clone() });
+            }
+        }
+        for entry in changed {
+            self.change_entry(entry);
         }
     }
 

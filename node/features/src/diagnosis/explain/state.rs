@@ -177,6 +177,9 @@ impl Towards<'_> {
             BindingChange::Ethernet { .. } => {
                 (StepKind::Fabric, "eth0 in the binding namespace is down, or has the wrong address")
             }
+            BindingChange::EthernetDown => {
+                (StepKind::Interface, "the container bypasses the kernel's network stack")
+            }
             BindingChange::LocalFdbEntry { .. } => {
                 (StepKind::Fdb, "br0 has no FDB entry for the host's member")
             }

@@ -8,6 +8,7 @@ use super::{
     Comparison, Explanation, HostSide, KernelPath, LinkState, LocalMember, PathEnd, PathState, PingResult,
     ProbeResults, Step, StepKind, StepState,
 };
+use crate::members::cut_off;
 
 /// How long WireGuard uses a session without a new handshake (REJECT_AFTER_TIME), in seconds.
 const SESSION_S: u64 = 180;
@@ -25,6 +26,11 @@ pub fn check_path(
     link: Option<&LinkState>,
     others: Vec<Step>,
 ) -> Explanation {
+    // Most other steps would fail as a result.
+    if let Some(step) = cut_off_member(&from, near).or_else(|| cut_off_member(&to, far)) {
+        return Explanation { ok: false, failed_step: Some(step.step), steps: vec![step], from, to };
+    }
+
     let path = PathCheck { from: &from, to: &to, near, far, is_link: link.is_some() };
     let both = |step: fn(&PathEnd, &PathEnd, &HostSide) -> Step| {
         [step(path.from, path.to, path.near), step(path.to, path.from, path.far)]
@@ -62,6 +68,12 @@ pub fn outdated_host(from: PathEnd, to: PathEnd, host: &HostId) -> Explanation {
     let detail = format!("it last ran warren {FIRST_RELEASE}, which cannot talk to this version");
     let steps = vec![failed(StepKind::Agent, Some(host), detail, format!("upgrade warren on {host}"))];
     Explanation { ok: false, failed_step: Some(StepKind::Agent), steps, from, to }
+}
+
+fn cut_off_member(end: &PathEnd, side: &HostSide) -> Option<Step> {
+    let own = side.state.as_ref().ok()?.own.as_ref().filter(|own| own.is_cut_off)?;
+    let detail = format!("container {} is cut off: it {}", own.container, cut_off::REASON);
+    Some(failed(StepKind::Interface, Some(&end.host), detail, cut_off::ADVICE))
 }
 
 pub(super) fn ok(step: StepKind, host: Option<&HostId>, detail: impl Into<String>) -> Step {

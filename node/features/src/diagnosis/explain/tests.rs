@@ -23,6 +23,7 @@ fn side(own: u8, other: u8) -> HostSide {
     let state = PathState {
         destinations: None,
         own: Some(LocalMember {
+            is_cut_off: false,
             container: "c".into(),
             ifname: "wg0".into(),
             state: MemberState::Ready,

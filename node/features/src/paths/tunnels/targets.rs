@@ -31,6 +31,7 @@ pub(super) type ClosedPairs = BTreeMap<HostId, BTreeSet<ProbePair>>;
 pub(super) fn find(local: &HostState, closed: &ClosedPairs) -> TunnelTargets {
     // A silent agent has no peers for newer members, so the oldest come first.
     let mut own = Vec::from_iter(local.journal.live().filter(|entry| entry.state == MemberState::Ready));
+    own.retain(|entry| !entry.is_cut_off);
     own.sort_by_key(|entry| entry.counter);
 
     let mut targets = TunnelTargets::new();

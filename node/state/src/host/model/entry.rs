@@ -80,8 +80,11 @@ pub struct Entry {
     /// The member's other names, and its health.
     #[serde(default)]
     pub discovery: Discovery,
-    /// The state that is published.
+    /// The state that is published, unless the member is cut off.
     pub state: MemberState,
+    /// Whether it gets no packets, because its container bypasses the kernel's network stack. It is published as joining.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
     /// The counter of the claim.
     pub counter: u64,
     /// The state of the endpoint, for runtimes with libnetwork's protocol.
@@ -130,9 +133,14 @@ impl Entry {
 
     /// The record that this host publishes.
     pub fn record(&self) -> MemberRecord {
+        let state = match self.state {
+            MemberState::Ready if self.is_cut_off => MemberState::Joining,
+            state => state,
+        };
+
         MemberRecord {
             counter: self.counter,
-            state: self.state,
+            state,
             app: self.app,
             app_name: self.app_name.clone(),
             process_type: self.process.clone(),

@@ -56,6 +56,7 @@ pub fn entry(last: u8, state: MemberState) -> Entry {
         stable_name: None,
         placement: None,
         is_reported: false,
+        is_cut_off: false,
         warnings: Vec::new(),
     }
 }
