@@ -33,6 +33,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
+pub use container::set_loopback_up;
 pub use underlay::{
     default_address, delivery_error, has_carrier, host_addresses, host_routes, interface_with, is_reachable,
     source_address, underlay_mtu,

@@ -393,6 +393,16 @@ fn change_error(change: &ContainerChange, interface: &InterfaceRef, error: io::E
     }
 }
 
+/// Sets `lo` up in the calling thread's namespace.
+///
+/// # Errors
+/// Netlink fails.
+pub fn set_loopback_up() -> io::Result<()> {
+    let mut rtnl = Rtnl::open()?;
+    let index = rtnl.index(LOOPBACK)?;
+    rtnl.set_link(index, Vec::new(), true)
+}
+
 /// Removes our routes and the nft table from the calling thread's namespace.
 pub(crate) fn remove_leftovers() -> Result<(), Error> {
     let failed = |error| Error::kernel("remove a former member's kernel objects", error);

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use netplumb::engine::EngineClient;
+use netplumb::netlink::set_loopback_up;
 use netplumb::nft::redirect::RedirectOwner;
 use netplumb::state::NetnsRef;
 use resolver::{DockerResolver, Sockets};
@@ -84,6 +85,8 @@ impl DnsSockets for FdStore {
         if let Some((sockets, [owner])) = self.restore(&name, address)? {
             return Ok(Some(Redirect::start(netns, sockets, owner.into(), address, forward)));
         }
+        // A socket that is bound while `lo` is down responds from another address. Not every runtime has set it up yet.
+        netns.enter(set_loopback_up).map_err(io::Error::other)??;
         let sockets = Sockets::open(netns.open().map_err(io::Error::other)?.as_fd(), address)?;
         let mut owner =
             netns.enter(RedirectOwner::open).map_err(io::Error::other)?.map_err(io::Error::other)?;
