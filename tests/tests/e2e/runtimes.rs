@@ -1,5 +1,6 @@
 //! Docker, Podman and CNI runtimes.
 
+mod bypass;
 mod cni;
 mod deprecated;
 mod differential;
@@ -9,6 +10,7 @@ mod docker_life;
 mod docker_nat;
 mod docker_networks;
 mod docker_options;
+mod gvisor;
 mod internal;
 mod labels;
 mod netavark;

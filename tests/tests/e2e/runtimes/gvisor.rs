@@ -1,0 +1,154 @@
+//! Docker with a real gVisor, in a network that enforces rules. A member sends to the sandbox's address all the time.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use tests::checks::findings::{findings, wait_for_finding, wait_for_no_finding};
+use tests::programs::docker::{Docker, image_of};
+use tests::wait::{paced, pause};
+use tests::{Container, Host, Lab, Outcome, eventually, process, seconds, want};
+
+use crate::tables::shop::{self, prints, warren};
+
+/// `tests/kernel/run` builds it from `datagrams.c`.
+const RECEIVER: &str = "/bin/datagrams";
+const ALLOWED: &str = "9998";
+const DENIED: &str = "9999";
+/// The runtimes, with their options for runsc.
+const RUNTIMES: [[&str; 2]; 3] = [["sandbox", ""], ["no-gso", "--gso=false"], ["passing", "--network=host"]];
+
+struct Scene {
+    sender: Container,
+    docker: Docker,
+    hosts: [Host; 2],
+    _lab: Lab,
+}
+
+impl Scene {
+    fn start() -> Scene {
+        process::need(&["runsc"]);
+        let lab = Lab::new("gvisor");
+        let hosts = ["a", "b"].map(|name| lab.host(name));
+
+        let mut options = vec!["--iptables=false".to_owned(), "--storage-driver=vfs".to_owned()];
+        for [name, flags] in RUNTIMES {
+            let script = lab.dir().join(name);
+            fs::write(&script, format!("#!/bin/sh\nexec runsc {flags} \"$@\"\n")).unwrap();
+            fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+            options.push(format!("--add-runtime={name}={}", script.display()));
+        }
+        let docker = Docker::start_with(&hosts[0], &Vec::from_iter(options.iter().map(String::as_str)));
+        let image = image_of(lab.dir(), &[RECEIVER], |_| Ok(()));
+        docker.run(&["import", "--change", "ENV PATH=/bin", image.to_str().unwrap(), "receiver"]).ok();
+
+        hosts[0].make_issuer();
+        tests::lab::start(&hosts);
+        // In an internal network, ours is the only interface by which gVisor can be recognised.
+        warren(&hosts[0], "network create shop --subnet 10.9.0.0/24 --internal --balance on --rules enforce")
+            .ok();
+        shop::apply(&hosts[0], format!("sender box:{ALLOWED}/udp\nbox sender:80\n")).ok();
+        eventually(seconds(30), "Docker has the network", || {
+            want(docker.run(&["network", "inspect", "shop"]).code == 0, ())
+        });
+
+        let sender = hosts[1].container("sender");
+        sender.attach("shop", "sender", &["--address", "10.9.0.10"]).ok();
+        Scene { sender, docker, hosts, _lab: lab }
+    }
+
+    fn docker(&self, line: &str) -> Outcome {
+        self.docker.run(&Vec::from_iter(line.split_whitespace())).ok().clone()
+    }
+
+    /// Runs the container `box` while datagrams are sent to both of its ports, and until `check` returns.
+    fn run_under_fire(&self, runtime: &str, address: &str, check: impl FnOnce()) -> String {
+        let socket = self.sender.netns().enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let is_sending = AtomicBool::new(true);
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                paced(Duration::from_millis(5), || {
+                    for port in [DENIED, ALLOWED] {
+                        // Sending fails until the member exists.
+                        _ = socket.send_to(b"datagram", format!("{address}:{port}"));
+                    }
+                    is_sending.load(Relaxed)
+                });
+            });
+            let _stop = StopOnDrop(&is_sending);
+
+            let options = format!("--runtime {runtime} --network shop --ip {address} -l warren.app=box");
+            self.docker(&format!("run -d --name box {options} receiver {RECEIVER} {DENIED} {ALLOWED}"));
+            self.wait_for_line("listening");
+            // The time in which nothing may arrive.
+            pause(seconds(3));
+            let received = self.docker("logs box").stdout;
+            assert!(!received.contains(DENIED), "a denied datagram has reached {runtime}: {received}");
+            check();
+        });
+        self.docker("logs box").stdout
+    }
+
+    fn wait_for_line(&self, line: &str) {
+        eventually(seconds(30), &format!("the receiver prints {line}"), || {
+            let logs = self.docker("logs box");
+            want(logs.stdout.contains(line), logs)
+        });
+    }
+
+    fn check_cut_off(&self) {
+        let finding = wait_for_finding(&self.hosts[0], ("container-cut-off", "gVisor"), seconds(20));
+        assert!(finding.fix.contains("`--network=host`"), "{finding:?}");
+        assert_eq!(prints(&self.hosts[1], "explain sender box", "gVisor").code, 7);
+        assert!(self.sender.addresses("box").is_empty());
+    }
+
+    fn remove_box(&self) {
+        self.docker("rm -f box");
+        wait_for_no_finding(&self.hosts[0], "container-cut-off", seconds(20));
+    }
+}
+
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Relaxed);
+    }
+}
+
+/// gvisor 7469: the namespace's firewall rules do not apply.
+#[test]
+#[ignore = "needs a kernel on which gVisor starts: make e2e-kernel KERNEL=oldest SUITES=gvisor"]
+fn no_denied_datagram_reaches_gvisor() {
+    let scene = Scene::start();
+
+    for (number, runtime) in ["sandbox", "no-gso", "sandbox", "sandbox"].into_iter().enumerate() {
+        let received = scene.run_under_fire(runtime, &format!("10.9.0.2{number}"), || scene.check_cut_off());
+        assert_eq!(received, "listening\n", "{runtime}");
+        scene.remove_box();
+    }
+
+    // A running sandbox never sees a new interface.
+    scene.docker(&format!("run -d --name box --runtime sandbox -l warren.app=box receiver {RECEIVER}"));
+    scene.docker("network connect shop box");
+    scene.check_cut_off();
+}
+
+/// The finding's advice. gvisor 7523, 768 and 115: no names in a user's network. gvisor 6998: no virtual addresses.
+#[test]
+#[ignore = "needs runsc: make e2e-kernel KERNEL=oldest SUITES=gvisor"]
+fn gvisor_is_a_full_member_with_the_hosts_network_stack() {
+    let scene = Scene::start();
+    let received = scene.run_under_fire("passing", "10.9.0.30", || scene.wait_for_line(ALLOWED));
+    assert_eq!(received, format!("listening\n{ALLOWED}\n"));
+
+    let _servers = [80, 81].map(|port| scene.sender.echo(port));
+    scene.docker("exec box nc -w 9 sender 80 -e busybox true");
+    scene.docker.run(&["exec", "box", "nc", "-w", "9", "sender", "81"]).refused(1, &["refused"]);
+    assert!(findings(&scene.hosts[0]).iter().all(|finding| finding.code != "container-cut-off"));
+}
