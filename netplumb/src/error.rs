@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use crate::engine::EngineError;
+use crate::limits;
 
 /// Why a kernel operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -150,7 +151,7 @@ impl Error {
             Some(libc::ENODEV | libc::ENXIO) => {
                 Error::Missing { what: format!("an object needed to {what}") }
             }
-            _ => Error::Netlink { what, source },
+            _ => Error::Netlink { what, source: limits::of_files(source) },
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod engine;
 pub mod error;
 pub mod gate;
 pub mod kernel;
+pub mod limits;
 mod linux;
 mod model;
 mod netns_owner;

@@ -56,6 +56,7 @@ use crate::kernel::{
     Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
     Traffic, TunnelProbe, TunnelReply,
 };
+use crate::limits;
 use crate::model::observed::{Observed, ObservedMember, TAP};
 use crate::model::op::Op;
 use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
@@ -388,7 +389,7 @@ impl Host {
                 BypassWatch::start(self.namespaces.clone()).map(|watch| _ = self.bypass_watch.set(watch));
         }
 
-        let error = started.err().map(|error| error.to_string());
+        let error = started.err().map(|error| limits::of_files(error).to_string());
         if let Some(error) = error.as_ref().filter(|_| last_error.is_none()) {
             tracing::warn!(error, "cannot watch namespaces: only audits will find changes by other programs");
         }

@@ -11,6 +11,7 @@ use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 use crate::error::Error;
+use crate::limits;
 use crate::model::state::NetnsRef;
 
 /// `f_type` of a mounted namespace (linux/magic.h).
@@ -145,15 +146,16 @@ fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result
         work()
     };
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let thread = std::thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work);
+        thread.map_err(limits::of_threads)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// Moves the calling thread to a new namespace.
 fn leave() -> io::Result<()> {
     // SAFETY: NEWNET unshares no memory and no descriptors, so other threads are not affected.
-    Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
+    let left = unsafe { unshare_unsafe(UnshareFlags::NEWNET) };
+    left.map_err(|error| limits::naming("user.max_net_namespaces", libc::ENOSPC, error.into()))
 }
 
 impl NetnsRef {
@@ -330,7 +332,8 @@ impl Namespaces {
         OpenOptions::new().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
         let made = on_thread(|| {
             leave()?;
-            mount_bind(CURRENT, &path)?;
+            mount_bind(CURRENT, &path)
+                .map_err(|error| limits::naming("fs.mount-max", libc::ENOSPC, error.into()))?;
             prepare()
         });
         let prepared = made.map_err(failed)?;

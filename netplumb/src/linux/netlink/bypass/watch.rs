@@ -18,6 +18,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use tokio::time::Instant;
 
 use super::PacketReaders;
+use crate::limits;
 use crate::linux::dump::{kind, messages};
 use crate::linux::netlink::binding_name;
 use crate::linux::netlink::link::ETHERNET;
@@ -62,7 +63,7 @@ impl BypassWatch {
 
         let members = Arc::downgrade(&watch.members);
         let thread = std::thread::Builder::new().name("bypass".to_owned());
-        thread.spawn(move || run(&socket, &bell, &members, &namespaces))?;
+        thread.spawn(move || run(&socket, &bell, &members, &namespaces)).map_err(limits::of_threads)?;
         Ok(watch)
     }
 
