@@ -265,9 +265,18 @@ impl EngineClient {
     /// Stores copies of descriptors under a name, so that they survive a restart of the agent.
     pub fn store_fds(&self, name: &str, descriptors: Vec<OwnedFd>) -> Result<(), EngineError> {
         let copies: Vec<BorrowedFd<'_>> = descriptors.iter().map(AsFd::as_fd).collect();
-        let mut state = self.shared.execute(&Request::StoreFds { name: name.to_owned() }, &copies)?;
-        state.inventory.stored_fds.insert(name.to_owned(), descriptors);
-        Ok(())
+        match self.shared.execute(&Request::StoreFds { name: name.to_owned() }, &copies) {
+            Ok(mut state) => {
+                state.inventory.stored_fds.insert(name.to_owned(), descriptors);
+                Ok(())
+            }
+            Err(error @ EngineError::Unreachable(_)) => {
+                // The engine's successor gets them.
+                self.shared.lock().inventory.stored_fds.insert(name.to_owned(), descriptors);
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Copies of the descriptors stored under a name.

@@ -1,5 +1,6 @@
 //! The name service: a zone for each network with members on this host, and a listener for each container.
 
+mod faults;
 mod fd_store;
 mod findings;
 mod missing_names;
@@ -33,6 +34,8 @@ use tokio::runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use self::faults::DnsFaults;
+use self::faults::SetupStep;
 pub use self::fd_store::FdStore;
 pub use self::findings::busy_networks;
 use self::missing_names::AskingApp;
@@ -49,6 +52,8 @@ pub use self::zones::build_zone;
 /// How long queries wait for the region's records after a start. The persisted view may lack new members, and many
 /// clients do not repeat a query after NXDOMAIN.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two attempts at what has failed in a container.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Provides the sockets that receive containers' queries.
 pub trait DnsSockets: Send + Sync + 'static {
@@ -65,6 +70,11 @@ pub trait DnsSockets: Send + Sync + 'static {
     /// The runtime that answers the queries.
     fn runtime(&self) -> runtime::Handle {
         runtime::Handle::current()
+    }
+
+    /// Where the tasks that this implementation starts note their failures.
+    fn faults(&self) -> DnsFaults {
+        DnsFaults::default()
     }
 
     /// Whether Docker's resolver listens in a container's namespace.
@@ -120,6 +130,9 @@ pub struct DnsService {
     is_synced: bool,
     /// The time until which queries wait for the region's records.
     waiting_until: Option<Instant>,
+    faults: DnsFaults,
+    /// The earliest time at which failed steps are tried again.
+    retry_at: Instant,
 }
 
 struct ServedContainer {
@@ -202,6 +215,7 @@ impl DnsService {
                 forwarder
             }
         };
+        let faults = sockets.faults();
         DnsService {
             dns: dns.clone(),
             sockets,
@@ -214,10 +228,12 @@ impl DnsService {
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
             open_namespaces: None,
-            resolv_confs: ResolvConfs::new(dns.listen),
+            resolv_confs: ResolvConfs::new(dns.listen, faults.clone()),
             expected: BTreeMap::new(),
             is_synced: false,
             waiting_until: Some(Instant::now() + SYNC_TIMEOUT),
+            faults,
+            retry_at: Instant::now(),
         }
     }
 
@@ -236,6 +252,11 @@ impl DnsService {
         self.missing.clone()
     }
 
+    /// What has failed in containers.
+    pub fn faults(&self) -> DnsFaults {
+        self.faults.clone()
+    }
+
     /// What all listeners share.
     pub fn context(&self) -> ListenerContext {
         self.context.clone()
@@ -251,15 +272,15 @@ impl DnsService {
     /// waiting for the agent.
     pub fn prepare(&mut self, entry: &Entry, netns: &NetnsRef) {
         if self.expected.insert(entry.member.clone(), netns.cookie).is_none() {
-            self.redirect(entry, netns, entry.claim.forwards());
+            self.redirect(netns, entry.claim.forwards());
         }
     }
 
     /// Redirects the queries for Docker's resolver, and answers them if the container is served.
-    fn redirect(&mut self, entry: &Entry, netns: &NetnsRef, forward: bool) {
-        if let Err(error) = self.try_redirect(netns, forward) {
-            let (container, listen) = (&entry.container, self.dns.listen);
-            tracing::warn!(%container, "cannot redirect Docker's resolver: {error}; start the container with `--dns {listen}`");
+    fn redirect(&mut self, netns: &NetnsRef, forward: bool) {
+        let result = self.try_redirect(netns, forward);
+        self.faults.note(netns.cookie, SetupStep::OpenRedirect, &result);
+        if result.is_err() {
             self.redirects.remove(&netns.cookie).into_iter().for_each(Redirect::remove);
         }
     }
@@ -316,6 +337,12 @@ impl DnsService {
     }
 
     fn serve(&mut self, entry: &Entry, visible: Visible) -> Result<(), Error> {
+        let result = self.try_serve(entry, visible);
+        self.faults.note(entry.netns.cookie, SetupStep::Listen, &result);
+        result
+    }
+
+    fn try_serve(&mut self, entry: &Entry, visible: Visible) -> Result<(), Error> {
         let address = self.dns.listener();
         self.note_sockets_in(&entry.netns);
         let sockets = self.sockets.open(&entry.netns, address).map_err(|error| {
@@ -325,12 +352,10 @@ impl DnsService {
         let (scope, scopes) = watch::channel(Arc::new(self.scope(&visible)));
         self.sockets.follow_scope(&entry.netns, &scopes);
         let mut context = self.context.clone();
-        match self.adopt_resolv_conf(entry, visible.forward) {
-            Ok(forwarder) => context.forwarder = forwarder,
-            Err(error) => {
-                let (container, listen) = (&entry.container, self.dns.listen);
-                tracing::warn!(%container, "cannot watch the container's resolv.conf: {error}; start it with `--dns {listen}`");
-            }
+        let adopted = self.adopt_resolv_conf(entry, visible.forward);
+        self.faults.note(entry.netns.cookie, SetupStep::WatchFile, &adopted);
+        if let Ok(forwarder) = adopted {
+            context.forwarder = forwarder;
         }
         let listener = sockets.map(|sockets| {
             let runtime = self.sockets.runtime();
@@ -347,7 +372,7 @@ impl DnsService {
             ServedContainer { visible, has_resolv_conf, scope, _listener: listener },
         );
         if entry.endpoint.is_some() || self.sockets.has_docker_resolver(&entry.netns) {
-            self.redirect(entry, &entry.netns, forward);
+            self.redirect(&entry.netns, forward);
         }
         Ok(())
     }
@@ -368,6 +393,7 @@ impl DnsService {
         if changed.is_some() {
             self.namespaces.update(view, journal);
         }
+        let is_retry = self.is_retry_due(Instant::now());
         let hidden = std::mem::replace(&mut self.hidden, HiddenNames::of(view, journal));
         let reachable = std::mem::replace(&mut self.reachable, stable);
         if let Some(until) = self.waiting_until {
@@ -377,6 +403,7 @@ impl DnsService {
             }
             self.waiting_until = None;
         } else if changed.is_none()
+            && !is_retry
             && hidden == self.hidden
             && reachable == self.reachable
             && (self.is_synced || !has_view)
@@ -385,7 +412,37 @@ impl DnsService {
         }
         let is_first_view = has_view && !self.is_synced;
         self.is_synced |= has_view;
+        if is_retry {
+            self.retry(journal);
+        }
         self.update_containers(journal, &changed.unwrap_or_default(), is_first_view);
+    }
+
+    fn is_retry_due(&self, now: Instant) -> bool {
+        self.retry_at <= now && !self.faults.is_empty()
+    }
+
+    /// Repeats the steps that have failed in containers that are served.
+    fn retry(&mut self, journal: &Journal) {
+        self.retry_at = Instant::now() + RETRY_INTERVAL;
+        for entry in journal.active() {
+            let cookie = entry.netns.cookie;
+            let Some(forward) = self.containers.get(&cookie).map(|container| container.visible.forward)
+            else {
+                continue;
+            };
+
+            if self.faults.has(cookie, SetupStep::OpenRedirect) {
+                self.redirect(&entry.netns, forward);
+            }
+            // The listener needs what the file says, so the caller serves the container anew.
+            if self.faults.has(cookie, SetupStep::WatchFile)
+                && entry.resolv_conf.is_some()
+                && self.adopt_resolv_conf(entry, forward).is_ok()
+            {
+                self.containers.remove(&cookie);
+            }
+        }
     }
 
     /// Serves the containers of active members, and no others.
@@ -405,6 +462,7 @@ impl DnsService {
         }
         self.containers.retain(|cookie, _| wanted.contains_key(cookie));
         self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
+        self.faults.retain(|cookie| wanted.contains_key(cookie));
         let ended: Vec<_> = self.redirects.extract_if(.., |cookie, _| !wanted.contains_key(cookie)).collect();
         self.close_sockets_outside(wanted.keys().copied().collect());
         // Close the redirects' sockets only after the engine's copies are closed. Closing the last copy of a socket
@@ -422,10 +480,9 @@ impl DnsService {
                 self.containers.remove(&cookie);
             }
             if !self.containers.contains_key(&cookie) {
-                if entry.state == MemberState::Ready
-                    && let Err(error) = self.serve(entry, visible)
-                {
-                    tracing::warn!(container = %entry.container, "{error}");
+                if entry.state == MemberState::Ready {
+                    // `serve` has noted a failure.
+                    _ = self.serve(entry, visible);
                 }
                 continue;
             }
@@ -465,15 +522,17 @@ impl DnsService {
             } else if entry.endpoint.is_some() && !self.redirects.contains_key(&entry.netns.cookie) {
                 // Take over the redirect now, or the previous agent's lease could expire while queries are queued.
                 let mut members = journal.active().filter(|e| e.netns.cookie == entry.netns.cookie);
-                self.redirect(entry, &entry.netns, members.all(|e| e.claim.forwards()));
+                self.redirect(&entry.netns, members.all(|e| e.claim.forwards()));
             }
         }
     }
 
-    /// Whether [`update`](Self::update) must run even though nothing has changed: a TTL is due to return to normal, or
-    /// queries have waited long enough for the region's records.
+    /// Whether [`update`](Self::update) must run even though nothing has changed: a TTL is due to return to normal,
+    /// queries have waited long enough for the region's records, or a failed step is due again.
     pub fn is_due(&self, now: Instant) -> bool {
-        self.zones.is_due(now) || self.waiting_until.is_some_and(|until| until <= now)
+        self.zones.is_due(now)
+            || self.is_retry_due(now)
+            || self.waiting_until.is_some_and(|until| until <= now)
     }
 
     fn scope(&self, visible: &Visible) -> Scope {

@@ -153,6 +153,8 @@ where
     }
     let listeners = dns.context();
     let missing_names = dns.missing_names();
+    let dns_faults = dns.faults();
+    let name_server = config.dns.listen;
     let (event_loop, handle) = RunningLoop::start(local, dns, kernel.clone(), (store.clone(), items));
 
     let mut registry = Registry::default();
@@ -162,6 +164,7 @@ where
     let failures = traffic::FailureWatch::start(&handle, &mut registry);
     diagnosis::missing_names::start(&handle, &mut registry, missing_names);
     registry.findings.add(move |state, _| busy_networks(&listeners, &state.networks));
+    registry.findings.add(move |state, _| dns_faults.findings(&state.journal, name_server));
     if let Some(certificates) = &certificates {
         clocks::start(&handle, &mut registry, transport.counters());
         certificates.watch(&handle, &mut registry, transport.counters());

@@ -14,19 +14,20 @@ use netplumb::state::NetnsRef;
 use resolver::{DockerResolver, Sockets};
 use tokio::runtime;
 
-use super::DnsSockets;
 use super::redirect::{self, Redirect};
+use super::{DnsFaults, DnsSockets};
 
 /// Opens sockets in containers' namespaces, and stores copies in the engine process.
 pub struct FdStore {
     engine: Arc<EngineClient>,
     runtime: runtime::Handle,
+    faults: DnsFaults,
 }
 
 impl FdStore {
     /// Stores copies in this engine, and in the engines that replace it. `runtime` answers the queries.
     pub fn new(engine: Arc<EngineClient>, runtime: runtime::Handle) -> FdStore {
-        FdStore { engine, runtime }
+        FdStore { engine, runtime, faults: DnsFaults::default() }
     }
 
     /// Returns the sockets and the `N` additional descriptors that the agent's previous run stored under `name`. If the
@@ -76,6 +77,10 @@ impl DnsSockets for FdStore {
         self.runtime.clone()
     }
 
+    fn faults(&self) -> DnsFaults {
+        self.faults.clone()
+    }
+
     fn has_docker_resolver(&self, netns: &NetnsRef) -> bool {
         redirect::has_docker_resolver(netns)
     }
@@ -83,7 +88,7 @@ impl DnsSockets for FdStore {
     fn redirect(&self, netns: &NetnsRef, port: u16, forward: bool) -> io::Result<Option<Redirect>> {
         let (name, address) = (docker_name(netns.cookie), SocketAddrV4::new(DockerResolver::ADDRESS, port));
         if let Some((sockets, [owner])) = self.restore(&name, address)? {
-            return Ok(Some(Redirect::start(netns, sockets, owner.into(), address, forward)));
+            return Ok(Some(Redirect::start(netns, sockets, owner.into(), address, forward, self.faults())));
         }
         // A socket that is bound while `lo` is down responds from another address. Not every runtime has set it up yet.
         netns.enter(set_loopback_up).map_err(io::Error::other)??;
@@ -96,7 +101,7 @@ impl DnsSockets for FdStore {
             tracing::debug!("{error}");
         }
         self.store(&name, &[sockets.udp.as_fd(), sockets.tcp.as_fd(), owner.as_fd()]);
-        Ok(Some(Redirect::start(netns, sockets, owner, address, forward)))
+        Ok(Some(Redirect::start(netns, sockets, owner, address, forward, self.faults())))
     }
 
     fn retain(&self, cookies: &BTreeSet<u64>) {

@@ -12,6 +12,8 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::faults::{DnsFaults, SetupStep};
+
 /// How long the redirect lasts without a renewal. If the agent hangs or repeatedly fails to start, queries fall back to
 /// Docker within this time. If the agent has exited, they fall back earlier: when the engine closes its copy of the
 /// [`RedirectOwner`].
@@ -37,9 +39,10 @@ impl Redirect {
         owner: RedirectOwner,
         address: SocketAddrV4,
         forward: bool,
+        faults: DnsFaults,
     ) -> Redirect {
         let (forward, changes) = watch::channel(Some(forward));
-        tokio::spawn(renew(netns.clone(), owner, address, changes));
+        tokio::spawn(renew(netns.clone(), owner, address, changes, faults));
         Redirect { netns: netns.clone(), sockets: Some(sockets), listener: None, forward }
     }
 
@@ -86,6 +89,7 @@ async fn renew(
     mut owner: RedirectOwner,
     address: SocketAddrV4,
     mut changes: watch::Receiver<Option<bool>>,
+    faults: DnsFaults,
 ) {
     let mut is_leased = false;
     loop {
@@ -98,9 +102,7 @@ async fn renew(
         let Ok((applied, returned)) = spawn_blocking(apply).await else { return };
         owner = returned;
         is_leased = forward == Some(true) && applied.is_ok();
-        if let Err(error) = applied {
-            tracing::warn!(netns = %netns.path.display(), "{error}");
-        }
+        faults.note(netns.cookie, SetupStep::RenewRedirect, &applied);
         if let Ok(Err(_)) = timeout(RENEWAL_INTERVAL, changes.changed()).await {
             spawn_blocking(move || drop(owner));
             return;

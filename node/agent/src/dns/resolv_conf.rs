@@ -12,11 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use netplumb::limits;
 use rustix::fs::{Mode, OFlags, inotify};
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::faults::{DnsFaults, SetupStep};
 use super::name_servers::{self, ServerOrder};
 
 /// The size limit for a resolv.conf, well above the size of any real one.
@@ -36,6 +38,7 @@ const HOST_FILES: [&str; 3] =
 /// The resolv.conf files of all containers. Dropping this value leaves the files unchanged for the next agent.
 pub(super) struct ResolvConfs {
     ours: Ipv4Addr,
+    faults: DnsFaults,
     /// Started when the first file is added.
     watcher: Option<FileWatcher>,
     /// The files by namespace cookie, each with the watch descriptor of its directory.
@@ -63,8 +66,8 @@ struct ContainerFile {
     upstreams: watch::Sender<Vec<SocketAddr>>,
     /// The domains that the container appends to a private name before it tries the name itself.
     search_domains: watch::Sender<Vec<String>>,
-    /// Whether the last update failed. Consecutive failures are logged only once.
-    is_failing: bool,
+    /// The cookie of the container's namespace.
+    cookie: u64,
 }
 
 /// What a container's resolv.conf says, now and after later changes.
@@ -75,8 +78,8 @@ pub(super) struct ResolverSettings {
 }
 
 impl ResolvConfs {
-    pub(super) fn new(ours: Ipv4Addr) -> ResolvConfs {
-        ResolvConfs { ours, watcher: None, files: BTreeMap::new() }
+    pub(super) fn new(ours: Ipv4Addr, faults: DnsFaults) -> ResolvConfs {
+        ResolvConfs { ours, faults, watcher: None, files: BTreeMap::new() }
     }
 
     /// Starts maintaining a file, which need not exist yet.
@@ -86,14 +89,17 @@ impl ResolvConfs {
         path: &Path,
         order: ServerOrder,
     ) -> io::Result<ResolverSettings> {
-        let watcher = self.watcher.take().map_or_else(FileWatcher::start, Ok)?;
+        let watcher = self.watcher.take().map_or_else(|| FileWatcher::start(self.faults.clone()), Ok)?;
         let watcher = self.watcher.insert(watcher);
         let directory = path.parent().unwrap_or(path);
-        let descriptor = inotify::add_watch(&watcher.inotify, directory, inotify::WatchFlags::CLOSE_WRITE)?;
+        let descriptor = inotify::add_watch(&watcher.inotify, directory, inotify::WatchFlags::CLOSE_WRITE)
+            .map_err(|error| {
+                limits::naming("fs.inotify.max_user_watches", Errno::NOSPC.raw_os_error(), error.into())
+            })?;
         // Drop any existing entry for this file: a restarted container reuses the file, and its previous member may not
         // have been released yet.
         self.files.retain(|_, (other, _)| *other != descriptor);
-        let file = ContainerFile::new(path, self.ours, order);
+        let file = ContainerFile { cookie, ..ContainerFile::new(path, self.ours, order) };
         watcher.apply(descriptor, file.clone());
         let settings = ResolverSettings {
             upstreams: file.upstreams.subscribe(),
@@ -124,11 +130,14 @@ impl ResolvConfs {
 }
 
 impl FileWatcher {
-    fn start() -> io::Result<FileWatcher> {
+    fn start(faults: DnsFaults) -> io::Result<FileWatcher> {
         let (changes, received) = mpsc::channel();
-        let inotify = Arc::new(inotify::init(inotify::CreateFlags::CLOEXEC)?);
+        let inotify = inotify::init(inotify::CreateFlags::CLOEXEC).map_err(|error| {
+            limits::naming("fs.inotify.max_user_instances", Errno::MFILE.raw_os_error(), error.into())
+        })?;
+        let inotify = Arc::new(inotify);
         let watcher = FileWatcher { inotify: Arc::clone(&inotify), changes: changes.clone() };
-        spawn_urgent(move || update_files(&received))?;
+        spawn_urgent(move || update_files(&received, &faults))?;
         spawn_urgent(move || report_writes(&inotify, &changes))?;
         Ok(watcher)
     }
@@ -147,7 +156,11 @@ fn spawn_urgent(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let _ = rustix::process::setpriority_process(None, -20);
         work();
     };
-    std::thread::Builder::new().name("resolv-conf".to_owned()).spawn(urgent).map(drop)
+    std::thread::Builder::new()
+        .name("resolv-conf".to_owned())
+        .spawn(urgent)
+        .map(drop)
+        .map_err(limits::of_threads)
 }
 
 fn report_writes(inotify: &OwnedFd, changes: &mpsc::Sender<FileChange>) {
@@ -170,13 +183,13 @@ fn report_writes(inotify: &OwnedFd, changes: &mpsc::Sender<FileChange>) {
     }
 }
 
-fn update_files(changes: &mpsc::Receiver<FileChange>) {
+fn update_files(changes: &mpsc::Receiver<FileChange>, faults: &DnsFaults) {
     let mut files: BTreeMap<i32, ContainerFile> = BTreeMap::new();
     let (mut due, mut updates, mut period_start) = (BTreeSet::new(), BTreeMap::new(), Instant::now());
     loop {
         match changes.recv_timeout(PERIOD) {
-            Ok(FileChange::Wanted(descriptor, mut file, _done)) => {
-                file.update();
+            Ok(FileChange::Wanted(descriptor, file, _done)) => {
+                faults.note(file.cookie, SetupStep::WriteFile, &file.update());
                 match file.order {
                     ServerOrder::OthersOnly => files.remove(&descriptor),
                     _ => files.insert(descriptor, file),
@@ -192,12 +205,19 @@ fn update_files(changes: &mpsc::Receiver<FileChange>) {
         }
         if period_start.elapsed() >= PERIOD {
             (updates, period_start) = (BTreeMap::new(), Instant::now());
+            for (descriptor, file) in &files {
+                if faults.has(file.cookie, SetupStep::WriteFile) {
+                    due.insert(*descriptor);
+                }
+            }
         }
         let has_budget = |descriptor: &i32| {
             *updates.entry(*descriptor).and_modify(|n| *n += 1).or_insert(1_u32) <= UPDATES_MAX
         };
         for descriptor in due.extract_if(.., has_budget) {
-            files.get_mut(&descriptor).into_iter().for_each(ContainerFile::update);
+            if let Some(file) = files.get(&descriptor) {
+                faults.note(file.cookie, SetupStep::WriteFile, &file.update());
+            }
         }
     }
 }
@@ -210,17 +230,16 @@ impl ContainerFile {
             order,
             upstreams: watch::Sender::default(),
             search_domains: watch::Sender::default(),
-            is_failing: false,
+            cookie: 0,
         }
     }
 
-    fn update(&mut self) {
-        let error = self.try_update().err().filter(|error| error.kind() != io::ErrorKind::NotFound);
-        if let Some(error) = error.as_ref().filter(|_| !self.is_failing) {
-            let path = self.path.display();
-            tracing::warn!("cannot update the name servers in {path}: {error}; restart the container");
+    /// A file that does not exist yet, or any more, needs no update.
+    fn update(&self) -> io::Result<()> {
+        match self.try_update() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
         }
-        self.is_failing = error.is_some();
     }
 
     fn try_update(&self) -> io::Result<()> {
@@ -275,7 +294,12 @@ impl ContainerFile {
 
 /// Removes our name server from a container's resolv.conf, and keeps the others. Logs errors.
 pub fn remove_name_server(resolv_conf: &Path, ours: Ipv4Addr) {
-    ContainerFile::new(resolv_conf, ours, ServerOrder::OthersOnly).update();
+    if let Err(error) = ContainerFile::new(resolv_conf, ours, ServerOrder::OthersOnly).update() {
+        tracing::warn!(
+            "cannot update the name servers in {}: {error}; restart the container",
+            resolv_conf.display()
+        );
+    }
 }
 
 /// The host's name servers that a container can list after ours.
