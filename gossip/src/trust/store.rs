@@ -1,7 +1,7 @@
 //! Trust state shared by the components of an agent.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
@@ -24,6 +24,8 @@ type Save = Box<dyn Fn(&Statements) -> io::Result<()> + Send + Sync>;
 pub struct TrustStore {
     trust: Arc<watch::Sender<Arc<Trust>>>,
     save: Arc<OnceLock<Save>>,
+    /// Whether the last write has failed.
+    is_unsaved: Arc<AtomicBool>,
     /// The newest certificate of each host, by node id.
     holders: Arc<Mutex<BTreeMap<String, NameHolder>>>,
     /// Notifies when a name gets its first key, or another one.
@@ -57,6 +59,7 @@ impl TrustStore {
         Self {
             trust: Arc::new(watch::Sender::new(Arc::new(trust))),
             save: Arc::default(),
+            is_unsaved: Arc::default(),
             holders: Arc::default(),
             new_holders: watch::Sender::default(),
             readmitted: Arc::default(),
@@ -173,10 +176,21 @@ impl TrustStore {
         let mut saved = Ok(());
         // Takes the same lock as a merge.
         self.trust.send_if_modified(|trust| {
-            saved = self.save.get().map_or(Ok(()), |save| save(&trust.stored_statements()));
+            saved = self.write(trust);
             false
         });
         saved
+    }
+
+    /// Whether the disk lacks some of the current statements.
+    pub fn is_unsaved(&self) -> bool {
+        self.is_unsaved.load(Ordering::Relaxed)
+    }
+
+    fn write(&self, trust: &Trust) -> io::Result<()> {
+        let written = self.save.get().map_or(Ok(()), |save| save(&trust.stored_statements()));
+        self.is_unsaved.store(written.is_err(), Ordering::Relaxed);
+        written
     }
 
     /// Adds statements, and saves them to disk before notifying subscribers. Returns whether any were new.
@@ -187,8 +201,7 @@ impl TrustStore {
         let mut merged = Ok(false);
         self.trust.send_if_modified(|trust| match trust.merged(news) {
             Ok(Some(next)) => {
-                let saved = self.save.get().map_or(Ok(()), |save| save(&next.stored_statements()));
-                if let Err(error) = saved {
+                if let Err(error) = self.write(&next) {
                     // Not fatal: other hosts store the statements too, and this host fetches them after a restart.
                     tracing::error!("cannot store the region's revocations and authorities: {error}");
                 }

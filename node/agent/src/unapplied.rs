@@ -7,7 +7,7 @@ use std::path::Path;
 
 use node_state::finding::{Finding, Impact};
 use node_state::text::count;
-use rustix::fs::OFlags;
+use rustix::fs::{OFlags, StatVfsMountFlags};
 
 use super::handle::Handle;
 use super::snapshot::AgentState;
@@ -32,7 +32,11 @@ pub fn core_findings(handle: &Handle, state: &AgentState, state_dir: &Path) -> V
                 .without_fix_in_message(),
         );
     }
-    findings.extend(unsaved_journal(handle, state_dir).or_else(|| full_disk(state_dir)));
+    findings.extend(
+        unsaved_journal(handle, state_dir)
+            .or_else(|| full_disk(state_dir))
+            .or_else(|| read_only_disk(state_dir)),
+    );
     findings.extend(damaged_state(state_dir));
     findings
 }
@@ -57,6 +61,20 @@ fn full_disk(state_dir: &Path) -> Option<Finding> {
         "no space left in state_dir {dir}: this host's containers keep running, and new ones are refused"
     );
     is_full.then(|| Finding::problem("disk-full", Impact::NewContainers, dir, what, "Free some space"))
+}
+
+/// A file system may become read-only after an error of its disk.
+fn read_only_disk(state_dir: &Path) -> Option<Finding> {
+    if !rustix::fs::statvfs(state_dir).ok()?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return None;
+    }
+
+    let dir = state_dir.display();
+    let what = format!(
+        "state_dir {dir} is read-only: this host's containers keep running, and new ones are refused"
+    );
+    let fix = "Look for disk errors in `dmesg`, and mount it writable";
+    Some(Finding::problem("disk-read-only", Impact::NewContainers, dir, what, fix))
 }
 
 /// Only a write shows whether root has space left: ext4 counts blocks as free that it gives to nobody.

@@ -17,6 +17,7 @@ mod joining_tests;
 mod storage_tests;
 #[cfg(test)]
 mod tests;
+mod unsaved_trust;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -165,6 +166,7 @@ where
     diagnosis::missing_names::start(&handle, &mut registry, missing_names);
     registry.findings.add(move |state, _| busy_networks(&listeners, &state.networks));
     registry.findings.add(move |state, _| dns_faults.findings(&state.journal, name_server));
+    registry.spawn(unsaved_trust::save_again(identity.trust.clone(), registry.findings.slot()));
     if let Some(certificates) = &certificates {
         clocks::start(&handle, &mut registry, transport.counters());
         certificates.watch(&handle, &mut registry, transport.counters());
