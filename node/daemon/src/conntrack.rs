@@ -22,10 +22,7 @@ const SHARE_MIN: f64 = 0.1;
 /// Applies `underlay.notrack`. The table outlives the agent, as the containers' traffic does.
 pub(super) async fn apply_notrack(config: Arc<Config>, findings: FindingSlot) {
     if !config.underlay.notrack {
-        if let Ok(Err(error)) = spawn_blocking(underlay::track_again).await {
-            tracing::warn!("cannot remove the nftables table warren-notrack: {error}");
-        }
-        return;
+        return remove_notrack(&config, &findings).await;
     }
 
     let ports = UnderlayPorts {
@@ -48,6 +45,17 @@ pub(super) async fn apply_notrack(config: Arc<Config>, findings: FindingSlot) {
             Finding::warning("notrack-failed", &config.host, what, fix)
         }));
     }
+}
+
+/// Removes the table of an agent that had the setting.
+async fn remove_notrack(config: &Config, findings: &FindingSlot) {
+    while let Ok(Err(error)) = spawn_blocking(underlay::track_again).await {
+        let what = format!("`underlay.notrack` is off, but the kernel refuses to remove its rules: {error}");
+        let fix = "stop any program that owns the nftables table warren-notrack";
+        findings.set([Finding::warning("notrack-failed", &config.host, what, fix)]);
+        tokio::time::sleep(REPAIR_INTERVAL).await;
+    }
+    findings.clear();
 }
 
 /// Reports a table that is nearly full. Blocks.

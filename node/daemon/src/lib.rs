@@ -3,6 +3,7 @@
 //! It never installs anything on a host: that is the job of `warren up`.
 
 mod conntrack;
+mod docker;
 pub mod engine;
 mod findings;
 pub mod group;

@@ -24,7 +24,7 @@ use node_features::certificates::{self, Certificates};
 use node_features::paths::carry_packets;
 use node_features::region::address::{self, AddressChange};
 use node_features::region::{answer_joining_hosts, displacement};
-use node_runtimes::docker::{Plugin, slow_starts};
+use node_runtimes::docker::Plugin;
 use node_runtimes::internal::RouteCheck;
 use node_runtimes::orchestrators::{kubernetes, nomad};
 use node_runtimes::{cdi, cni, disconnections, networks, watch};
@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 
 use super::Environment;
 use super::conntrack;
+use super::docker::DockerDriver;
 use super::engine;
 use super::findings;
 use super::group;
@@ -149,7 +150,10 @@ async fn serve(
         identity: identity.clone(),
         wireguard,
     };
-    let (mut plugin, mut tasks) = start_integrations(&api, &mut inherited);
+    let route_check = RouteCheck::start(&api.agent.findings);
+    let plugin_socket = config.docker.plugin.as_deref().and_then(|path| inherited.listener(path));
+    let mut docker = DockerDriver::start(&api, route_check.clone(), plugin_socket);
+    let mut tasks = start_integrations(&api, &route_check);
     tasks.spawn(agent.guests.clone().run());
     tasks.spawn(follow_networks);
     tasks.spawn(conntrack::apply_notrack(config.clone(), agent.findings.slot()));
@@ -172,15 +176,14 @@ async fn serve(
         _ = stop.recv() => None,
         _ = interrupt.recv() => None,
         () = run_watchdog(&agent.handle) => None,
+        never = docker.retry() => match never {},
         Some(Ok(Some(reached))) = joins.join_next() => Some(Ok(reached)),
         moved = next_address(configured, &identity, &wire, &agent.handle) => Some(moved),
     };
     tracing::info!("stopping");
     service::stopping();
     let mut sockets = vec![api.into_socket()?];
-    if let Some(plugin) = &mut plugin {
-        plugin.stop().await;
-    }
+    let mut plugin = docker.stop().await;
     // Unless a new agent follows, callers must not wait at these sockets.
     if moved.is_none() {
         (sockets, plugin) = (Vec::new(), None);
@@ -269,30 +272,18 @@ async fn next_address(
     }
 }
 
-/// Starts the Docker plugin, the container watchers, the traffic observer and the CDI file writer. They stop when the
-/// result is dropped.
-fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plugin>, JoinSet<()>) {
+/// Starts the container watchers, the traffic observer and the CDI file writer. They stop when the result is dropped.
+fn start_integrations(api: &ApiState, route_check: &RouteCheck) -> JoinSet<()> {
     let config = &api.config;
-    let plugin = config.docker.plugin.as_deref().and_then(|path| {
-        let plugin = Plugin::serve(api.clone(), inherited.listener(path), path);
-        // Only log a failure, because the rest of the agent works without the plugin.
-        plugin.inspect_err(|error| tracing::error!("cannot start the Docker plugin: {error:#}")).ok()
-    });
     let mut tasks = JoinSet::new();
     tasks.spawn(api.agent.traffic.clone().follow(config.host.clone(), api.state.clone()));
     tasks.spawn(api.agent.failures.clone().run());
-    if plugin.is_some() {
-        tasks.spawn(slow_starts::renew_reservations(api.clone()));
-    }
-
-    let route_check = RouteCheck::start(&api.agent.findings);
-    let docker = plugin.as_ref().map(|_| &config.docker.socket);
-    for socket in config.watch.iter().chain(docker).collect::<BTreeSet<_>>() {
+    for socket in BTreeSet::from_iter(&config.watch) {
         tasks.spawn(watch::follow(api.clone(), socket.clone(), route_check.clone()));
     }
     if let Some((file, warren)) = config.cdi.clone().zip(std::env::current_exe().ok()) {
         let hook = cdi::Hook { warren, socket: config.socket() };
-        tasks.spawn(cdi::follow(file, hook, api.state.clone()));
+        tasks.spawn(cdi::follow(file, hook, api.state.clone(), api.agent.findings.slot()));
     }
     tasks.spawn(disconnections::follow(api.clone()));
     tasks.spawn(cni::deferred::follow(api.clone()));
@@ -302,7 +293,7 @@ fn start_integrations(api: &ApiState, inherited: &mut Inherited) -> (Option<Plug
     if config.kubernetes.cni_config_dir.is_some() || !config.kubernetes.networks.is_empty() {
         tasks.spawn(kubernetes::follow(api.clone()));
     }
-    (plugin, tasks)
+    tasks
 }
 
 /// Notifies the service manager's watchdog while the event loop responds. Never returns.

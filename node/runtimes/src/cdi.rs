@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use gossip::Limit;
 use gossip::id::{IdOrName, Name, NetworkId};
-use node_agent::AgentState;
-use node_agent::store;
+use node_agent::{AgentState, FindingSlot, store};
+use node_state::finding::Finding;
 use node_state::host::allocation::networks::Networks;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 const KIND: &str = "warren.dev/network";
 /// The shortest time between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The hook that container runtimes call.
 #[derive(Debug, Clone)]
@@ -30,27 +31,39 @@ pub struct Hook {
 
 /// Updates `file` when networks change, until the agent stops. The file is left in place: if a container starts while
 /// the agent is down, the hook fails with an explanatory error.
-pub async fn follow(file: PathBuf, hook: Hook, mut state: watch::Receiver<AgentState>) {
+pub async fn follow(
+    file: PathBuf,
+    hook: Hook,
+    mut state: watch::Receiver<AgentState>,
+    findings: FindingSlot,
+) {
     let mut spec = CdiSpec { hook, networks: Networks::default(), devices: BTreeMap::new() };
     let mut is_written = false;
-    let mut logged = None;
-    while state.changed().await.is_ok() {
+    let mut has_failed = false;
+    while has_failed || state.changed().await.is_ok() {
         let now = state.borrow_and_update().clone();
         // Before the join, the view may lack networks that the file lists, so do not rewrite the file yet.
         if now.generation > 0 && (spec.update(&now.networks, &now.here.limit) || !is_written) {
-            let error = spec.write(&file).err();
-            is_written = error.is_none();
-
-            // A failed write is retried after the next change.
-            if let Some(error) = error.as_ref().filter(|error| logged != Some(error.kind())) {
-                tracing::warn!("cannot write the CDI file {}: {error}", file.display());
+            let finding = spec.write(&file).err().map(|error| unwritten(&file, &error));
+            if let Some(finding) = finding.as_ref().filter(|_| !has_failed) {
+                tracing::warn!("{}", finding.what);
             }
-            logged = error.map(|error| error.kind());
+
+            has_failed = finding.is_some();
+            is_written = !has_failed;
+            findings.set(finding);
         }
 
         drop(now);
-        tokio::time::sleep(WRITE_INTERVAL).await;
+        tokio::time::sleep(if has_failed { RETRY_INTERVAL } else { WRITE_INTERVAL }).await;
     }
+}
+
+fn unwritten(file: &Path, error: &io::Error) -> Finding {
+    let what =
+        format!("cannot write the CDI file {}, so `--device {KIND}=…` may fail: {error}", file.display());
+    let fix = "Make its directory writable, or set `cdi.file = \"\"`";
+    Finding::warning("cdi-unwritten", file.display(), what, fix)
 }
 
 /// The file's content.

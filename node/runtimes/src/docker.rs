@@ -120,8 +120,13 @@ impl Plugin {
         self.socket.try_clone()
     }
 
+    /// Whether an agent listens at `socket`.
+    pub fn is_in_use(socket: &Path) -> bool {
+        UnixStream::connect(socket).is_ok()
+    }
+
     fn bind(socket: &Path) -> anyhow::Result<tokio::net::UnixListener> {
-        if UnixStream::connect(socket).is_ok() {
+        if Plugin::is_in_use(socket) {
             bail!("another agent is using {}: set docker.plugin to another path", socket.display());
         }
         if let Some(directory) = socket.parent() {
