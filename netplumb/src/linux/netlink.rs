@@ -9,6 +9,7 @@ mod container;
 mod echo;
 pub mod guest;
 mod link;
+mod neighbour_table;
 mod observe;
 pub mod offload_probe;
 pub mod port_probe;
@@ -34,6 +35,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 pub use container::set_loopback_up;
+pub use neighbour_table::NeighbourTable;
 pub use underlay::{
     default_address, delivery_error, has_carrier, host_addresses, host_routes, interface_with, is_reachable,
     source_address, underlay_mtu,

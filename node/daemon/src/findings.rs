@@ -1,6 +1,7 @@
 //! What is wrong around the agent's process: with its engine, its kernel, its configuration and its VXLAN port.
 
 mod engine_version;
+mod open_files;
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -36,11 +37,26 @@ pub(super) fn report(
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }
         found.extend(conntrack::finding(&config, &state.journal));
+        found.extend(open_files::finding(config.host.as_str(), "agent", std::process::id()));
+        if let Some((pid, _)) = engine.status().process {
+            found.extend(open_files::finding(config.host.as_str(), "engine", pid));
+        }
+        found.extend(missing_watch(&config, &kernel));
         found.extend(missing_tiebreak(&config, &kernel));
         found.extend(missing_listen_addresses(&config));
         found.extend(changed_configuration(&config));
         found
     });
+}
+
+fn missing_watch(config: &Config, kernel: &NetlinkKernel) -> Option<Finding> {
+    let what = format!(
+        "the agent cannot watch containers, so it takes 30 s or more to repair what other programs change there, and to cut \
+         gVisor off: {}",
+        kernel.watch_error()?
+    );
+    let fix = "The agent will retry; if it lacks CAP_NET_BROADCAST, restart it with that capability";
+    Some(Finding::warning("watch-failed", &config.host, what, fix))
 }
 
 fn missing_tiebreak(config: &Config, kernel: &NetlinkKernel) -> Option<Finding> {

@@ -11,6 +11,7 @@ mod heap;
 pub mod last_start;
 mod listeners;
 pub mod log;
+mod neighbours;
 pub mod ports;
 pub mod process;
 pub mod service;

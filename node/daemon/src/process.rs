@@ -44,6 +44,7 @@ use super::heap;
 use super::last_start::{LastStart, boot_id};
 use super::listeners;
 use super::log::LogArgs;
+use super::neighbours;
 use super::service::{self, Inherited};
 
 /// A thread that waits for a slow disk must not stop the answers to the watchdog.
@@ -157,6 +158,7 @@ async fn serve(
     tasks.spawn(agent.guests.clone().run());
     tasks.spawn(follow_networks);
     tasks.spawn(conntrack::apply_notrack(config.clone(), agent.findings.slot()));
+    tasks.spawn(neighbours::watch(config.clone(), agent.findings.slot()));
     if !agent.kernel.uses_kernel_wireguard() {
         tasks.spawn(engine::publish_outages(engine.responds(), agent.handle.clone()));
     }
