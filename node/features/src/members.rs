@@ -24,6 +24,7 @@ mod endpoints;
 mod findings;
 mod keys;
 pub mod listeners;
+mod mtu;
 mod reallocate;
 mod recover;
 pub(crate) mod replicas;

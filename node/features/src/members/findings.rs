@@ -16,7 +16,7 @@ use node_state::host::model::{Entry, Journal};
 use node_state::text::{count, some_names};
 
 use super::attach::NEEDS_BRIDGE;
-use super::{capacity, cut_off, replicas, volumes};
+use super::{capacity, cut_off, mtu, replicas, volumes};
 
 /// How long a member may take to become ready before that is a problem.
 const JOINING_MAX: Duration = Duration::from_secs(20);
@@ -28,6 +28,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger, kernel: &KernelStatus) ->
     findings.extend(altered_tables(&state.journal, kernel));
     findings.extend(capacity::finding(&state.journal, &state.here.host));
     findings.extend(full_conntrack(state));
+    findings.extend(mtu::finding(state));
     findings.extend(ignored_options(&state.journal));
     for entry in state.journal.live() {
         findings.extend(unlisted_domains(entry, &state.here.host));

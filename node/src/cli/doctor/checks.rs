@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use gossip::trust::certificate::Validity;
+use netplumb::state::{fabric_mtu, wg_mtu};
 use node_api::{HostDiagnosis, RemoteHost, Status};
 use node_daemon::ports::PortOwner;
 use node_features::certificates;
@@ -13,6 +14,7 @@ use node_features::paths::fault::PathFault;
 use node_features::paths::report::PathKind;
 use node_state::error::Error;
 use node_state::finding::{Finding, Severity};
+use node_state::host::projection::QUIC_MTU_MIN;
 use node_state::text::duration;
 use serde::Serialize;
 
@@ -125,6 +127,15 @@ pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> Check
 /// Checks this host's underlay address and its MTU.
 pub fn underlay(found: Result<(IpAddr, u32), Error>) -> CheckResult {
     match found {
+        Ok((address, mtu)) if wg_mtu(fabric_mtu(mtu, address.is_ipv6())) < QUIC_MTU_MIN => {
+            let needed = mtu + QUIC_MTU_MIN - wg_mtu(fabric_mtu(mtu, address.is_ipv6()));
+            let detail = format!("{address}, MTU {mtu}: too small for IPv6 in containers, and for QUIC");
+            let hint = format!(
+                "raise the MTU to {needed} for QUIC, or to {UNDERLAY_MTU_IPV6} or more for both: the region uses the smallest \
+                 MTU of its hosts"
+            );
+            checked("underlay", Health::Warning, detail).hint(hint)
+        }
         Ok((address, mtu)) if mtu < UNDERLAY_MTU_IPV6 => checked(
             "underlay",
             Health::Warning,

@@ -66,6 +66,10 @@ pub struct LocalHost {
     pub limit: Limit,
 }
 
+/// The smallest MTU of a member that carries QUIC: its first datagram has 1,200 bytes, and must not be fragmented
+/// (RFC 9000 §14).
+pub const QUIC_MTU_MIN: u32 = 1200 + 8 + 20;
+
 /// The MTU of every bridge, VXLAN device and veth in the region, in bytes.
 pub fn fabric_mtu(view: &View, here: &LocalHost) -> u32 {
     let others = view.hosts.iter().filter(|(host, h)| **host != here.host && h.liveness != Liveness::Expired);

@@ -11,6 +11,8 @@ use tests::underlay::sniffer::Sniffer;
 use tests::workloads::flow::Flow;
 use tests::{Attached, Container, Host, Lab, eventually, seconds, want};
 
+use crate::observation::doctor::doctor;
+
 const PORT: u16 = 8080;
 /// Combined length of the IPv4 and UDP headers.
 const HEADERS: usize = 28;
@@ -99,6 +101,33 @@ fn an_underlay_mtu_of_1280_works() {
         );
         all_reach_all(&members, 1280 - overhead - 60);
     }
+}
+
+#[test]
+fn an_mtu_that_is_too_small_for_quic_is_reported() {
+    /// The length of QUIC's first datagram.
+    const INITIAL_BYTES: usize = 1200;
+
+    let lab = Lab::new("quic");
+    let hosts = [lab.host("a"), lab.host_with_mtu("b", 1280)];
+    tests::lab::start(&hosts);
+    let members = join(&hosts);
+    let [(client, _), (server, member)] = &members[..] else { panic!("expected two members") };
+    let _echo = server.echo(PORT);
+
+    wait_for_finding(&hosts[0], ("mtu-small", "to 1338 or more on b"), seconds(10));
+    assert!(client.ask_udp(member.address, PORT, INITIAL_BYTES).is_err());
+    let doctor = doctor(&hosts[1], &[]).stdout;
+    assert!(doctor.contains("1338 for QUIC"), "{doctor}");
+
+    lab.underlay().run("ip link set p2 mtu 1500");
+    hosts[1].netns().run("ip link set eth0 mtu 1337");
+    wait_for_finding(&hosts[0], ("mtu-small", "their MTU is 1227"), seconds(10));
+    hosts[1].netns().run("ip link set eth0 mtu 1338");
+    wait_for_no_finding(&hosts[0], "mtu-small", seconds(10));
+    eventually(seconds(10), "the datagram passes", || {
+        client.ask_udp(member.address, PORT, INITIAL_BYTES).map_err(|error| error.to_string())
+    });
 }
 
 /// The MTU of an interface.
