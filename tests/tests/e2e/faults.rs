@@ -3,9 +3,11 @@
 mod boot;
 mod chaos;
 mod cold_start;
+mod degraded;
 mod drift;
 mod input;
 mod interruptions;
+mod kernel_limits;
 mod moving;
 mod output;
 mod power_cut;
