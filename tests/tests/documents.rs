@@ -1,4 +1,4 @@
-//! Checks the links between documents, the site's table of contents, and the test names that documents cite.
+//! Checks the links between documents, the site's table of contents, the changelog, and the test names that documents cite.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -103,6 +103,41 @@ fn every_page_is_in_the_table_of_contents() {
     let pages = documents.keys().filter_map(|page| page.strip_prefix("docs").ok()?.to_str());
     let missing: Vec<&str> = pages.filter(|page| *page != "SUMMARY.md" && !listed.contains(page)).collect();
     assert!(missing.is_empty(), "docs/SUMMARY.md does not list {}", missing.join(", "));
+}
+
+/// How a release's section must go on after its date: with a link that says whether the release has exceptions.
+fn link_to_exceptions(compatibility: &str, version: &str) -> String {
+    let heading = format!("### Exceptions in {version}\n\n");
+    let exceptions = compatibility.split(&heading).nth(1);
+    let exceptions = exceptions.unwrap_or_else(|| panic!("compatibility.md lacks the heading {heading}"));
+
+    let target = format!("docs/design/compatibility.md#exceptions-in-{}", version.replace('.', ""));
+    if exceptions.starts_with("None") {
+        format!("It has [no exceptions to compatibility]({target}).")
+    } else {
+        format!("**Check your scripts against its [exceptions to compatibility]({target}).**")
+    }
+}
+
+#[test]
+fn every_release_in_the_changelog_opens_with_its_date_and_its_exceptions() {
+    let documents = documents();
+    let compatibility = &documents[Path::new("docs/design/compatibility.md")];
+    let sections = Vec::from_iter(documents[Path::new("CHANGELOG.md")].split("\n## ").skip(1));
+    assert!(!sections.is_empty(), "the changelog has no releases");
+
+    for section in sections {
+        let version = section.split_whitespace().next().expect("a version in the heading");
+        let opening = section.lines().nth(2).unwrap_or_default();
+
+        let link = link_to_exceptions(compatibility, version);
+        let date = opening.strip_suffix(&link);
+        let date = date.unwrap_or_else(|| panic!("the first line of {version} must end with: {link}"));
+
+        let is_dated = date.replace(|c: char| c.is_ascii_digit(), "0") == "Released on 0000-00-00. ";
+        let is_upcoming = version == env!("CARGO_PKG_VERSION") && date == "Not released yet. ";
+        assert!(is_dated || is_upcoming, "{version} must open with \"Released on YYYY-MM-DD.\"");
+    }
 }
 
 /// The names of all tests below a directory, except for ignored ones.
