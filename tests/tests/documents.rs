@@ -7,9 +7,9 @@ use std::path::{Component, Path, PathBuf};
 /// Pages outside `docs/` that the site also includes; see `.ci/site`.
 const ROOT_PAGES: [&str; 3] = ["ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"];
 
-/// Pages that describe the tests beside them, and are not on the site.
+/// Pages, and directories of pages, that describe the tests beside them, and are not on the site.
 const TEST_PAGES: [&str; 4] =
-    ["simulation/README.md", "tests/README.md", "tests/bench/README.md", "tests/releases/README.md"];
+    ["simulation/README.md", "tests/README.md", "tests/bench", "tests/releases/README.md"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
