@@ -204,7 +204,7 @@ sim: ## real agents in a simulated region: make sim SCENARIO=FILE, or random fau
 	  $(if $(SCENARIO),--scenario "$(SCENARIO)" $(if $(SEEDS),--seeds $(SEEDS)),--seeds $(or $(SEEDS),1..200))
 
 bench: export PATH := $(CURDIR)/target/nebula/root/usr/bin:$(PATH)
-bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,expose,faults,growth,guests,install,paths,platform,region,rehearsal,runtimes,simulation,tables,wear (options: docs/performance.md)
+bench: ## run benchmarks: make bench ONLY=agent,allocation,attach,audit,boot,catalog,churn,convergence,datapath,deploy,dns,expose,faults,growth,guests,install,paths,platform,region,rehearsal,runtimes,simulation,tables,wear (options: tests/bench/README.md)
 	@.ci/deps bench
 	@$(if $(findstring deploy,$(ONLY)),.ci/deps clients)
 	@$(if $(findstring install,$(or $(ONLY),install)),$(MAKE) lab-dist)
