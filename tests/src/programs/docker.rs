@@ -301,15 +301,24 @@ pub fn image_of(dir: &Path, files: &[&str], more: impl FnOnce(&Path) -> io::Resu
         let busybox = paths.into_iter().find(|path| path.exists()).ok_or(io::ErrorKind::NotFound)?;
         fs::copy(busybox, root.join("bin/busybox"))?;
         copy_libraries(busybox, &root)?;
-        for applet in ["sh", "cat", "ip", "nslookup", "sleep", "usleep", "nc", "date", "grep"] {
-            symlink("busybox", root.join("bin").join(applet))?;
-        }
-        Ok(())
+        link_applets(busybox, &root)
     };
     lay_out().unwrap_or_else(|e| panic!("cannot lay out an image in {}: {e}", root.display()));
     let packed = Command::new("tar").arg("-C").arg(&root).arg("-cf").arg(&tar).arg(".").status();
     assert!(packed.is_ok_and(|status| status.success()), "tar cannot pack {}", root.display());
     tar
+}
+
+/// Only the shell of Debian's static BusyBox finds its applets without links.
+fn link_applets(busybox: &Path, root: &Path) -> io::Result<()> {
+    let applets = Command::new(busybox).arg("--list").output()?.stdout;
+    for applet in String::from_utf8_lossy(&applets).lines() {
+        let link = root.join("bin").join(applet);
+        if link.symlink_metadata().is_err() {
+            symlink("busybox", link)?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies a file or directory to the same path under `root`. Follows symlinks and also copies the shared libraries that

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tests::Outcome;
 
 /// What the scripts themselves use.
-const BASIC_PROGRAMS: &str = "awk bash cat cc cut dirname echo env grep head id make nproc realpath sed sort tee timeout tr true uname wc xargs";
+const BASIC_PROGRAMS: &str = "awk bash cat cc cut dirname echo env grep head id ln make mktemp nproc realpath sed sort tee timeout tr true uname wc xargs";
 
 struct SparseMachine(TempDir);
 
@@ -54,9 +54,30 @@ fn missing_packages_are_named_if_they_cannot_or_must_not_be_installed() {
 
     machine.add_program("apt-get", "exit 99");
     machine.add_program("id", "echo 0");
-    machine.run(".ci/deps test").refused(99, &[]);
     let declined = machine.run("INSTALL=0 .ci/deps test");
-    assert!(declined.ok().stderr.contains("zbar-tools"), "{declined:?}");
+    assert!(declined.ok().stderr.contains("of INSTALL=0"), "{declined:?}");
+    assert!(declined.stderr.contains("zbar-tools"), "{declined:?}");
+}
+
+#[test]
+fn a_package_that_cannot_be_installed_is_named_and_the_others_are_installed() {
+    let machine = SparseMachine::with_rust();
+    let log = machine.0.path().join("installed");
+    let refusals = r#"case "$*" in update* | *tcsh*) exit 100 ;; esac"#;
+    machine.add_program("apt-get", &format!("{refusals}; echo \"$*\" >>{}", log.display()));
+    machine.add_program("id", "echo 0");
+    // `.ci/install` ends by removing a file of this machine.
+    machine.add_program("rm", "");
+    machine.add_program("busybox", "");
+
+    let outcome = machine.run(&format!("TMPDIR={} .ci/deps test", machine.0.path().display()));
+    assert!(outcome.ok().stderr.contains("SKIPPED: tcsh cannot be installed"), "{outcome:?}");
+    let installed = fs::read_to_string(log).unwrap();
+    assert!(installed.contains("zbar-tools"), "{installed}");
+    assert!(!installed.contains("busybox-static"), "it would displace the other BusyBox: {installed}");
+
+    fs::remove_file(machine.0.path().join("cc")).unwrap();
+    machine.run(&format!("TMPDIR={} .ci/deps test", machine.0.path().display())).refused(1, &["C compiler"]);
 }
 
 #[test]
