@@ -59,7 +59,7 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make '{upgrade-check,e2e-server}' ON_KERNEL=1' \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
 	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
-	  'make '{map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64} tests/roots/workstation; code=$$?; .ci/skips; exit $$code
+	  'make '{api-client,map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64} tests/roots/workstation; code=$$?; .ci/skips; exit $$code
 
 check: ## formatting, lints, licences
 	@.ci/deps check
@@ -166,8 +166,9 @@ chaos: ## break agents, engines and paths while 20 connections are open: make ch
 	WARREN_CHAOS_MINUTES=$(or $(MINUTES),10) WARREN_CHAOS_SEED=$(SEED) $(CARGO) test --workspace --test e2e -- ::chaos:: --nocapture
 
 # Installs half a gigabyte of compilers and checkers. `make e2e` uses only glibc, musl and dig.
-clients: ## test DNS with Go, Node, Java and the zone checkers zonemaster and dnsviz
+clients: ## test DNS with Go, Node, Java and two zone checkers; and the settings for JGroups, NATS, Netty and Python
 	@.ci/deps clients
+	$(BUILD) --bin warren
 	$(CARGO) test --workspace --test e2e -- ::clients:: --include-ignored
 
 api-client: export PATH := $(CURDIR)/target/python/bin:$(PATH)

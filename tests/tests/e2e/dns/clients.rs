@@ -4,6 +4,8 @@
 //! a shorter prefix, glibc would sort the shuffled addresses by prefix (RFC 6724 §6, rule 9). `make clients` runs the
 //! slow tests.
 
+mod clusters;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::Ipv4Addr;
