@@ -7,7 +7,7 @@
 //! | which containers are listed, and why others are not | `listing`, `findings`, `report` |
 //! | how the stacks of two hosts stay apart in one Traefik | `traefik` |
 //! | the socket and Docker's protocol | `docker_api` |
-//! | the step of a drain that waits for proxies | `proxies` |
+//! | which proxies have a file, and the step of a drain that waits for proxies | `proxies` |
 
 pub mod description;
 mod docker_api;
@@ -64,7 +64,7 @@ pub fn serve(catalog: Arc<Catalog>, engine: Arc<EngineClient>) -> impl Future<Ou
     let fetcher = fetch::LabelFetcher::restore(catalog.clone());
     let server = docker_api::serve(catalog.clone(), engine);
     async move {
-        tokio::join!(fetcher.run(), server, catalog.local.announce_changes());
+        tokio::join!(fetcher.run(), server, catalog.local.announce_changes(), proxies::find_files(&catalog));
     }
 }
 

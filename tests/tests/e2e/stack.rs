@@ -5,5 +5,6 @@ mod differential;
 mod expose;
 mod guests;
 mod guide;
+mod sources;
 mod traefik;
 mod two_stacks;

@@ -11,6 +11,7 @@ use node_state::text::some_names;
 
 use super::description::{COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE};
 use super::listing::{ListedContainer, Listing, Omission};
+use super::local::NamespaceOwner;
 use super::readers::{members_of, reading_hosts};
 use super::shared::Catalog;
 use super::sources::SourceFault;
@@ -129,9 +130,11 @@ fn of_proxy(catalog: &Catalog, state: &AgentState, listing: &Listing, cookie: u6
 
     let mut findings = Vec::new();
     let mut constraint = None;
-    for proxy in
-        catalog.local.containers.borrow().values().flatten().filter(|local| Some(local.inode) == inode)
-    {
+    for proxy in inode.map(|inode| catalog.local.in_namespace(inode)).unwrap_or_default() {
+        if matches!(proxy.owner, NamespaceOwner::Process(pid) if catalog.proxy_files.has_file(pid)) {
+            continue;
+        }
+
         for key in &proxy.proxy_settings.referred_labels {
             findings.extend(unshared_label(&proxy.description.name, key, listing, &containers));
         }

@@ -108,6 +108,11 @@ impl LocalCatalog {
         });
     }
 
+    /// The containers in the network namespace with this inode.
+    pub(super) fn in_namespace(&self, inode: u64) -> Vec<Arc<LocalContainer>> {
+        self.containers.borrow().values().flatten().filter(|local| local.inode == inode).cloned().collect()
+    }
+
     /// The containers of each member that has any.
     pub(super) fn by_member(&self, journal: &Journal) -> BTreeMap<MemberId, Vec<Arc<LocalContainer>>> {
         let mut by_inode = BTreeMap::<u64, Vec<_>>::new();

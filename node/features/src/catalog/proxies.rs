@@ -1,5 +1,6 @@
-//! The step of a drain that waits until no proxy routes to the container.
+//! This host's proxies: which of them have a file, and the step of a drain that waits until none routes to the container.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::listing::Listing;
+use super::local::NamespaceOwner;
 use super::readers::{CatalogReader, members_of, reading_hosts};
 use super::shared::Catalog;
 
@@ -92,6 +94,35 @@ async fn wait_until_unrouted(catalog: &Catalog, key: &MemberKey) -> Result<(), S
 
     sleep_until(applied_at).await;
     Ok(())
+}
+
+/// Looks for the file of each new proxy. A container's first command may write that file, so this waits until the container
+/// follows the events. Never returns.
+pub(super) async fn find_files(catalog: &Catalog) {
+    let mut readers = catalog.readers.subscribe();
+    let mut containers = catalog.local.containers.subscribe();
+    loop {
+        tokio::select! {
+            biased;
+            _ = readers.changed() => {}
+            _ = containers.changed() => {}
+        }
+
+        let journal = catalog.handle.state.borrow().journal.clone();
+        let mut pids = BTreeSet::new();
+        for cookie in catalog.readers.proxies() {
+            let Some(entry) = members_of(&journal, cookie).next() else { continue };
+            for proxy in catalog.local.in_namespace(entry.inode) {
+                if let NamespaceOwner::Process(pid) = proxy.owner
+                    && !proxy.proxy_settings.is_empty()
+                {
+                    catalog.proxy_files.examine(pid, proxy.proxy_settings.named_file.clone()).await;
+                    pids.insert(pid);
+                }
+            }
+        }
+        catalog.proxy_files.retain(&pids);
+    }
 }
 
 fn lists(listing: &Listing, key: &MemberKey) -> bool {

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use super::listing::Listing;
 use super::local::LocalCatalog;
 use super::readers::Readers;
+use super::traefik::files::ProxyFiles;
 
 /// The catalog of one host.
 pub struct Catalog {
@@ -22,6 +23,7 @@ pub struct Catalog {
     pub(super) settings: CatalogSettings,
     pub(super) run_dir: PathBuf,
     pub(super) readers: Readers,
+    pub(super) proxy_files: ProxyFiles,
     pub(super) listing: watch::Sender<Arc<Listing>>,
     /// The hosts that have announced a change, and have not been asked since.
     pub(super) changed_hosts: Mutex<BTreeSet<HostId>>,
@@ -38,6 +40,7 @@ impl Catalog {
             settings: config.catalog.clone(),
             run_dir: config.run_dir.clone(),
             readers: Readers::default(),
+            proxy_files: ProxyFiles::default(),
             listing: watch::Sender::default(),
             changed_hosts: Mutex::default(),
             news: Notify::new(),

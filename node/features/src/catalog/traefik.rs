@@ -3,5 +3,6 @@
 pub(super) mod config;
 pub(super) mod conflicts;
 pub(super) mod constraints;
+pub(super) mod files;
 pub(super) mod separation;
 pub mod settings;

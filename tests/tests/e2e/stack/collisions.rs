@@ -8,7 +8,7 @@ use tests::{Lab, Netns, eventually, seconds, want};
 use super::two_stacks::{LOGINS, SiteRequest, TwoStacks, USERS, label_carrier, run_proxy, web_service};
 
 /// A service that answers `name` for a domain. The keys of `labels` lack their `traefik.http.`.
-fn site(name: &str, router: &str, domain: &str, labels: &[&str]) -> Value {
+pub fn site(name: &str, router: &str, domain: &str, labels: &[&str]) -> Value {
     let mut all = vec![format!("traefik.http.routers.{router}.rule=Host(`{domain}`)")];
     all.extend(labels.iter().map(|label| format!("traefik.http.{label}")));
     web_service(name, 80, &all)
