@@ -57,10 +57,11 @@ fn a_private_name_never_leads_to_a_public_wildcard() {
     // This is the order in the files of 0.8.0.
     let file = add(a, "alice --network ops");
     assert_eq!(setting(&file, "DNS")[1..], ["shop.internal", "ops.internal", "example.com"]);
-    laptop.write("/root/shop.conf", &file.replace("ops.internal, example.com", "example.com, ops.internal"));
+    let old_file = file.replace("ops.internal, example.com", "example.com, ops.internal");
+    laptop.write("/etc/wireguard/shop.conf", &old_file);
 
     for choose_resolver in ["systemctl is-active systemd-resolved", USE_OPENRESOLV] {
-        laptop.run(&format!("{choose_resolver} && wg-quick up ./shop.conf")).ok();
+        laptop.run(&format!("{choose_resolver} && wg-quick up shop")).ok();
         prints(&laptop, "getent ahostsv4 www.example.com", "198.51.100.8");
 
         // The second round meets the laptop's cache.
@@ -71,11 +72,11 @@ fn a_private_name_never_leads_to_a_public_wildcard() {
                 assert_eq!(laptop.run(&format!("getent ahosts {name}")).stdout, "", "{name}");
             }
         }
-        laptop.run("wg-quick down ./shop.conf").ok();
+        laptop.run("wg-quick down shop").ok();
     }
 
     a.shell("warren network update shop --remove-domain example.com").ok();
-    laptop.run("wg-quick up ./shop.conf").ok();
+    laptop.run("wg-quick up shop").ok();
     prints(&laptop, "getent ahostsv4 www.example.com", "198.51.100.8");
     assert_eq!(laptop.run("getent ahosts missing").stdout, "");
 }
@@ -115,10 +116,7 @@ fn follow_guide(hosts: &[Host; 2], laptop: &Server) {
 
     for step in sections.flat_map(steps) {
         let Some(host) = hosts.iter().find(|host| host.name() == step.host) else {
-            fs::copy(hosts[0].dir().join("shop.conf"), laptop.file("/root/shop.conf")).unwrap();
-            laptop.run(&step.command).ok();
-            prints(laptop, "curl -sS -m 5 http://grafana:3000", "ok");
-            prints(laptop, "getent ahostsv4 example.org", "198.51.100.7");
+            run_on_laptop(&step.command, &hosts[0], laptop);
             continue;
         };
 
@@ -132,11 +130,30 @@ fn follow_guide(hosts: &[Host; 2], laptop: &Server) {
     }
 
     assert_ne!(laptop.run("curl -sS -m 2 http://grafana.shop.internal:3000").code, 0);
-    laptop.run("wg-quick down ./shop.conf").ok();
+    let switch_off = GUIDE.split('`').find(|text| text.starts_with("wg-quick down")).unwrap();
+    laptop.run(&confined(switch_off)).ok();
     eventually(seconds(10), "the laptop has its own DNS back", || {
         want(laptop.run(dns_settings).stdout == before, &before)
     });
     hosts[0].shell("warren guest rm alice-phone && warren network update shop --rules off").ok();
+}
+
+fn run_on_laptop(command: &str, host: &Host, laptop: &Server) {
+    if command.starts_with("install") {
+        fs::copy(host.dir().join("shop.conf"), laptop.file("/root/shop.conf")).unwrap();
+        laptop.run(command).ok();
+        assert_eq!(laptop.run("stat -c %a /etc/wireguard/shop.conf").stdout, "600\n");
+        return;
+    }
+
+    laptop.run(&confined(command)).ok();
+    prints(laptop, "curl -sS -m 5 http://grafana:3000", "ok");
+    prints(laptop, "getent ahostsv4 example.org", "198.51.100.7");
+}
+
+/// Hides the home directory from a command, as Ubuntu's AppArmor profile does from wg-quick.
+fn confined(command: &str) -> String {
+    format!("unshare --mount sh -c 'mount -t tmpfs home /root && cd /root && {command}'")
 }
 
 /// Ages vary, and with them the widths of columns.

@@ -38,13 +38,14 @@ fn a_guest_opens_an_internal_site_through_traefik() {
     vps.run(&format!("warren up {foreign_token}")).refused(6, &["belongs to another region"]);
     laptop.run("warren down --yes --uninstall").ok();
 
-    let [add, switch_on, ..] = &steps(GUIDE)[..] else { panic!("the guide starts with these") };
+    let [add, install, switch_on, ..] = &steps(GUIDE)[..] else { panic!("the guide starts with these") };
     vps.run(&add.command).ok();
     assert!(!vps.run("warren doctor").stdout.contains("the port for guests"));
 
     fs::copy(vps.file("/root/shop.conf"), laptop.file("/root/shop.conf")).unwrap();
     fs::copy(vps.file("/root/shop/certs/site.pem"), laptop.file("/root/site.pem")).unwrap();
     laptop.write("/root/.curlrc", "cacert /root/site.pem\nmax-time 5\n");
+    laptop.run(&install.command).ok();
     laptop.run(&switch_on.command).ok();
 
     let mut site_steps =
