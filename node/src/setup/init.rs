@@ -2,6 +2,7 @@
 
 pub(crate) mod image;
 pub(crate) mod openrc;
+mod selinux;
 pub(crate) mod systemd;
 pub(crate) mod units;
 

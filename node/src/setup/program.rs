@@ -15,7 +15,7 @@ const PROGRAMS: [&str; 3] = ["/usr", "/opt", "/nix"];
 /// Where warren installs itself: in the first of these that can take a program. `find-program.sh` has the same list.
 const PLACES: [&str; 3] = ["/usr/local/bin", "/opt/bin", OWN_DIRECTORY];
 /// Not in the state directory, which only root can enter and `warren down` deletes.
-const OWN_DIRECTORY: &str = "/var/lib/warren-bin";
+pub const OWN_DIRECTORY: &str = "/var/lib/warren-bin";
 /// The log of an agent on a machine without systemd.
 pub const LOG: &str = "/var/log/warren.log";
 

@@ -7,6 +7,7 @@ mod package;
 mod programs;
 pub mod quick_start;
 mod releases;
+mod selinux;
 mod stock;
 mod units;
 mod upgrade;

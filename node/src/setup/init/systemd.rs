@@ -11,8 +11,8 @@ use node_state::config::DEFAULT_ENGINE_SOCKET;
 use node_state::error::Error;
 use node_state::text::one_line;
 
-use super::InitSystem;
 use super::units::{self, UNITS};
+use super::{InitSystem, selinux};
 use crate::setup::files::{InstalledFiles, is_read_only};
 use crate::setup::pause;
 use crate::setup::progress::Progress;
@@ -63,6 +63,7 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
         return update_foreign(files, progress);
     }
     let (program, mut has_changed) = program::install(files)?;
+    has_changed |= label_for_selinux(&program, progress);
     for unit in UNITS {
         let path = Path::new(OWN_UNITS).join(unit.name);
         match write(files, &path, unit.text(&program).as_bytes(), 0o644) {
@@ -77,6 +78,27 @@ pub fn install(files: &InstalledFiles, progress: &mut Progress) -> Result<bool, 
         systemctl(&["daemon-reload"], progress, STARTING)?;
     }
     Ok(has_changed)
+}
+
+/// Returns whether a label has changed. A failure is only reported, because the policy may allow the old label.
+fn label_for_selinux(program: &Path, progress: &Progress) -> bool {
+    let mut paths = vec![program];
+    // The binary of an upgrade then inherits the label.
+    if program.starts_with(program::OWN_DIRECTORY) {
+        paths.push(Path::new(program::OWN_DIRECTORY));
+    }
+
+    let mut has_changed = false;
+    for path in paths {
+        match selinux::label_as_program(path) {
+            Ok(is_new) => has_changed |= is_new,
+            Err(error) => progress.note(&format!(
+                "cannot label {} for SELinux, so systemd may be unable to run the agent: {error}",
+                path.display()
+            )),
+        }
+    }
+    has_changed
 }
 
 /// Updates the units of `make install` if they run this binary: `warren hosts add` replaces nothing but the binary.
@@ -244,6 +266,9 @@ fn is_spawn_failure(line: &str) -> bool {
 pub(super) fn parse_error(log: &str, log_command: &str) -> Option<Error> {
     let lines: Vec<&str> = log.lines().collect();
     let at = lines.iter().rposition(|line| line.starts_with("error: ") || is_spawn_failure(line))?;
+    if let Some(denial) = selinux::explain_denial(lines[at]) {
+        return Some(denial);
+    }
     if is_spawn_failure(lines[at]) {
         return Some(
             Error::failed(lines[at]).hint("`systemctl cat warren` shows the service and its drop-ins"),
