@@ -25,23 +25,22 @@ pub fn label_as_program(path: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Names SELinux, if it can be the reason for this line of systemd's log.
-pub fn explain_denial(line: &str) -> Option<Error> {
-    let (_, failure) = line.split_once("Failed at step EXEC spawning ")?;
-    let program = failure.strip_suffix(": Permission denied")?;
-    if !is_enforcing() {
+/// Names SELinux, if this program's label can be the reason why its service has failed.
+pub fn explain_denial(program: &Path) -> Option<Error> {
+    let label = label_of(program)?;
+    if !is_enforcing() || is_for_programs(&label) {
         return None;
     }
 
-    let label = label_of(Path::new(program)).unwrap_or_default();
+    let program = program.display();
+    let label = label.trim_end_matches('\0');
     let message = format!(
-        "systemd may not run {program}: SELinux is enforcing, and the file has the label {:?}",
-        label.trim_end_matches('\0')
+        "systemd cannot start the agent: SELinux is enforcing, and the label of {program} is {label}, which is not that of a program"
     );
-    Some(Error::failed(message).hint(format!(
-        "`ausearch -m avc -ts recent` shows what SELinux has denied. Run `chcon -t bin_t {program}`, or install warren on a \
-         file system that can store this label"
-    )))
+    let hint = format!(
+        "run `chcon -t bin_t {program}`, or install warren on a file system that can store this label"
+    );
+    Some(Error::failed(message).hint(hint))
 }
 
 fn is_enforcing() -> bool {

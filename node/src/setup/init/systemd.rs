@@ -168,7 +168,7 @@ pub fn start(restart: bool, progress: &mut Progress) -> Result<bool, Error> {
     }
     let verb = if restart { "restart" } else { "start" };
     if let Err(error) = systemctl(&[verb, "warren.service"], progress, STARTING) {
-        return Err(last_error().unwrap_or(error.hint("`warren status` shows the cause")));
+        return Err(cause_of_failure().unwrap_or(error.hint("`warren status` shows the cause")));
     }
     Ok(restart || !was_started)
 }
@@ -249,6 +249,25 @@ fn systemctl(args: &[&str], progress: &mut Progress, what: &str) -> Result<(), E
     if output.status.success() { Ok(()) } else { Err(failed(&one_line(&output.stderr))) }
 }
 
+/// Why the agent's service has not started.
+fn cause_of_failure() -> Option<Error> {
+    let logged = last_error();
+    // With SELinux, the log may not say that systemd could not run the program.
+    if logged.as_ref().is_some_and(|error| !error.message.contains("Failed at step EXEC")) {
+        return logged;
+    }
+    service_program().and_then(|program| selinux::explain_denial(&program)).or(logged)
+}
+
+/// The program that the agent's service runs, also if a drop-in names it.
+fn service_program() -> Option<PathBuf> {
+    let args = ["show", "--value", "--property=ExecStart", "warren.service"];
+    let output = Command::new("systemctl").args(args).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let (program, _) = text.strip_prefix("{ path=")?.split_once(" ;")?;
+    Some(program.into())
+}
+
 /// The last error in the agent's log, with its hint.
 fn last_error() -> Option<Error> {
     let args = ["--unit=warren.service", "--boot", "--lines=20", "--output=cat", "--no-pager"];
@@ -266,9 +285,6 @@ fn is_spawn_failure(line: &str) -> bool {
 pub(super) fn parse_error(log: &str, log_command: &str) -> Option<Error> {
     let lines: Vec<&str> = log.lines().collect();
     let at = lines.iter().rposition(|line| line.starts_with("error: ") || is_spawn_failure(line))?;
-    if let Some(denial) = selinux::explain_denial(lines[at]) {
-        return Some(denial);
-    }
     if is_spawn_failure(lines[at]) {
         return Some(
             Error::failed(lines[at]).hint("`systemctl cat warren` shows the service and its drop-ins"),

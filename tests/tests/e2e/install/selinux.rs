@@ -11,8 +11,9 @@ const READ_ONLY: &str =
     "for dir in /usr /opt; do mount --rbind $dir $dir && mount -o remount,bind,ro $dir; done";
 const ENFORCE: &str = "mkdir -p /run/fs/cgroup /run/fs/selinux && printf 1 >/run/fs/selinux/enforce \
     && mount --rbind /sys/fs/cgroup /run/fs/cgroup && mount --rbind /run/fs /sys/fs";
+/// As with a real policy, the denial is not in the service's log.
 const DENY: &str = r"mkdir /etc/systemd/system/warren.service.d \
-    && printf '[Service]\nNoExecPaths=/var/lib/warren-bin\n' >/etc/systemd/system/warren.service.d/deny.conf \
+    && printf '[Service]\nNoExecPaths=/var/lib/warren-bin\nLogLevelMax=crit\n' >/etc/systemd/system/warren.service.d/deny.conf \
     && systemctl daemon-reload";
 
 fn labelled_host(lab: &Lab) -> Machine {
@@ -78,6 +79,7 @@ fn errors_name_selinux_if_systemd_may_not_run_the_binary() {
 
     // Now `warren up` cannot change the label.
     machine.run(&format!("mount --bind -o ro {DIRECTORY} {DIRECTORY}")).ok();
+    machine.run("journalctl --rotate && journalctl --vacuum-files=1").ok();
     machine.run(&format!("{PROGRAM} up")).refused(1, &["SELinux is enforcing", "var_lib_t", advice]);
 
     machine.run(&format!("umount --lazy {DIRECTORY} && {advice}")).ok();
