@@ -10,12 +10,13 @@ use tests::{Lab, Outcome, eventually, seconds, want};
 
 use super::{first_host, reboot};
 
+const GUIDE: &str = include_str!("../../../../docs/guides/install.md");
 const GET_FILE: &str = "wget -qO compose.yaml http://192.0.2.254/dist/compose.yaml";
 const STATUS: &str = "docker exec warren warren status -o json";
 
 /// Starts the guide's app, with a stand-in for nginx.
 fn start_app() -> String {
-    let file = guide::file(include_str!("../../../../docs/guides/install.md"), "app/compose.yaml");
+    let file = guide::file(GUIDE, "app/compose.yaml");
     format!(
         "docker tag web nginx && mkdir app && cd app && cat >compose.yaml <<END && docker compose up -d\n{file}\nEND"
     )
@@ -51,6 +52,9 @@ fn a_host_with_only_compose_joins_reboots_upgrades_and_leaves() {
     b.run("docker logs warren 2>&1 | grep 'Joined lab' && ! ls /run/docker/plugins/* && ! docker network ls | grep warren").ok();
 
     let guest = b.run("docker exec warren warren guest add alice --network private");
+
+    let backup = GUIDE.split('`').find(|code| code.contains("warren backup")).unwrap();
+    b.run(&format!("{backup} && test -s nas.backup")).ok();
 
     // tsidp 149: a restart with a spent token. This one has no network either.
     b.cut_power();

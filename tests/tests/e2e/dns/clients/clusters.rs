@@ -200,10 +200,12 @@ fn machine_ids_differ_between_hosts_with_the_guides_settings() {
     let has_random_macs = major_version() >= 28;
 
     let java = |option: &str| format!("/usr/bin/java -cp {CLASS_PATH} {option} MachineIds");
-    let [a, b] = cluster.outputs(&java(""));
+    let print_mac = "tr -d : </sys/class/net/eth0/address";
+    let [a, b] = cluster.outputs(&format!("{}; {print_mac}", java("")));
     assert_eq!([&a[0], &b[0]], ["null", "null"]);
     assert!(include_str!("MachineIds.java").contains(&setting("getLocalHost")));
     assert_ne!(a[1], b[1]);
+    assert_eq!(a[2], format!("{}fffe{}", &a[3][..6], &a[3][6..]));
     assert_eq!(a[2] != b[2], has_random_macs, "{a:?} {b:?}");
 
     let [a, b] = cluster.outputs(&java(&setting("-Dio.netty.machineId=")));
@@ -211,7 +213,8 @@ fn machine_ids_differ_between_hosts_with_the_guides_settings() {
 
     let python =
         |expression: &str| format!("/usr/bin/python3 -c 'import secrets, uuid; print({expression})'");
-    let [a, b] = cluster.outputs(&python("uuid.getnode()"));
+    let [a, b] = cluster.outputs(&format!("{}; {print_mac}", python("uuid.getnode()")));
+    assert_eq!(a[0].parse::<u64>().unwrap(), u64::from_str_radix(&a[1], 16).unwrap());
     assert_eq!(a != b, has_random_macs, "{a:?} {b:?}");
 
     for words in ["uuid4", "uuid1(node="] {
