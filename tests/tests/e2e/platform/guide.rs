@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::Value;
 use tests::checks::findings::findings;
 use tests::checks::guide::{self, Step};
 use tests::cli::Outcome;
@@ -11,7 +12,7 @@ use tests::clients::dns::Poll;
 use tests::clients::traffic::{self, Echo};
 use tests::ids::{AP, PN, PN2, name};
 use tests::programs::docker::{Docker, image_of};
-use tests::{Host, Lab, Netns, eventually, lab, seconds, want};
+use tests::{Container, Host, Lab, Netns, eventually, lab, seconds, want};
 
 use super::read;
 
@@ -67,9 +68,27 @@ impl Platform {
         });
     }
 
+    /// Waits until all hosts list the running container with this value in a field of its member.
+    #[track_caller]
+    fn wait_for(&self, container: &str, field: &str, expected: impl Into<Value>) {
+        let expected = expected.into();
+        for host in &self.hosts {
+            eventually(seconds(10), &format!("{field} of {container} is {expected}"), || {
+                let member = live_member(host, container).ok_or("it has no member")?;
+                want(member[field] == expected, member)
+            });
+        }
+    }
+
+    fn address(&self, container: &str) -> IpAddr {
+        let member = live_member(&self.hosts[0], container).expect("a member");
+        member["address"].as_str().unwrap().parse().unwrap()
+    }
+
     fn assert_broken_deploy_is_refused(&self) {
         let labels = "--label warren.ordinal=1 --label warren.takeover=true";
         self.shell(1, &format!("run $APP web -d --name broken {labels} my-app sleep 60")).ok();
+        self.wait_for("broken", "readiness", "starting");
 
         let drained = self.shell(0, "warren drain web-1-v1 --require-successor --timeout 3");
         assert_eq!(drained.code, 6, "{drained:?}");
@@ -98,6 +117,19 @@ impl Platform {
             assert!(findings(&self.hosts[host]).iter().all(|finding| finding.code != "bridge-shared"));
         }
     }
+}
+
+fn live_member(host: &Host, container: &str) -> Option<Value> {
+    let mut members = host.members().into_iter();
+    members.find(|member| member["aliases"][0] == container && member["state"] != "released")
+}
+
+#[track_caller]
+fn wait_for_first_web(client: &Container, expected: IpAddr) {
+    eventually(seconds(10), &format!("1.web is {expected}"), || {
+        let found = client.addresses(&name(&format!("1.web.{AP}"), PN));
+        want(found == [expected], found)
+    });
 }
 
 fn addresses(netns: &Netns) -> Vec<IpAddr> {
@@ -151,6 +183,58 @@ fn a_scheduler_follows_the_guide_on_random_hosts() {
             want(network["removed"] == true || network["status"] == 404, network)
         });
     }
+}
+
+#[test]
+fn the_first_container_restarts_amid_a_deploy() {
+    let lab = Lab::new("platform");
+    let platform = Platform::start(&lab);
+    let mut rng = StdRng::seed_from_u64(1);
+    let (before, rest) = GUIDE.split_once("## Deploy").unwrap();
+    let deploy = guide::steps(rest.split_once("## Run a one-off job").unwrap().0);
+    let (start, finish) = deploy.split_first().unwrap();
+
+    for step in guide::steps(before) {
+        platform.follow(&step, &mut rng);
+    }
+    let client = platform.hosts[1].bare_container("client");
+    client.join(PN, AP, "client");
+
+    platform.follow(start, &mut rng);
+    platform.wait_for("web-1-v2", "readiness", "serving");
+    platform.wait_for("web-1-v2", "awaits_ordinal", true);
+    wait_for_first_web(&client, platform.address("web-1-v1"));
+
+    let poll = Poll::start(client.netns(), &name(&format!("1.web.{AP}"), PN));
+    platform.shell(0, "docker restart -t 0 web-1-v1").ok();
+    platform.wait_for("web-1-v1", "awaits_ordinal", true);
+    platform.wait_for("web-1-v1", "readiness", "serving");
+    platform.wait_for("web-1-v1", "conflict", false);
+    wait_for_first_web(&client, platform.address("web-1-v2"));
+
+    for step in finish {
+        platform.follow(step, &mut rng);
+    }
+    wait_for_first_web(&client, platform.address("web-1-v2"));
+    for reply in poll.stop() {
+        assert_eq!(reply.as_ref().map(|reply| reply.addresses.len()), Ok(1), "{reply:?}");
+    }
+}
+
+/// Without `warren.takeover`, the guide's wait for `serving` would say nothing about the app.
+#[test]
+fn a_container_that_takes_over_is_starting_until_it_listens() {
+    let lab = Lab::new("platform");
+    let platform = Platform::start(&lab);
+    let labels = "--label warren.ordinal=1 --label warren.takeover=true";
+
+    platform.shell(0, &format!("run $APP web -d --name labelled {labels} my-app sleep 1000")).ok();
+    platform.shell(0, "run $APP web -d --name plain my-app sleep 1000").ok();
+    platform.wait_for("plain", "readiness", "serving");
+    platform.wait_for("labelled", "readiness", "starting");
+
+    let _server = Echo::serve(&platform.dockers[0].container("labelled"), "labelled", 8080);
+    platform.wait_for("labelled", "readiness", "serving");
 }
 
 /// Compose removes its network in this way, and expects to create it again.
