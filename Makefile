@@ -54,11 +54,11 @@ test-all: ## every test, including those that CI leaves out; needs root and micr
 	@$(if $(filter-out 0,$(RESUME)),,rm -f target/left-out target/passed-*)
 	@.ci/steps --record target/passed-$(SOURCE_HASH) \
 	  'PART='{1..4}'/4 .ci/tests all' 'make sim HOSTS=8 SEEDS=1..100' 'make sim-slow' 'make upgrade-check'{,-first} \
-	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0,0.6.0,0.7.0} \
+	  'make upgrade-check RELEASE='{0.2.0,0.3.0,0.4.0,0.5.0,0.6.0,0.7.0,0.8.0} \
 	  'make e2e-'{podman-network,newest-docker,stack,server,stock,release} 'make e2e-orchestrators PART='{1..6}/6 \
 	  'make e2e ON_KERNEL=1 PART='{1..8}/8 'make '{upgrade-check,e2e-server}' ON_KERNEL=1' \
 	  'make e2e-kernel KERNEL='{oldest,newest}' SUITES='{suites,links,tables} \
-	  'make e2e-kernel KERNEL=oldest SUITES='{clock,tiebreak} \
+	  'make e2e-kernel KERNEL=oldest SUITES='{clock,gvisor,limits,tiebreak} \
 	  'make '{api-client,map-check,clients,monitoring,install-check,deb-check,static-check,e2e-arm64} tests/roots/workstation; code=$$?; .ci/skips; exit $$code
 
 check: ## formatting, lints, licences

@@ -1,6 +1,7 @@
 //! The two promises: programs written for a release keep working, and what a release has stored opens whole.
 //! `tests/releases` holds what each release's own binary has written; `make release` adds one.
 
+mod backup;
 mod scene;
 mod surface;
 
@@ -36,6 +37,7 @@ const FIRST_WITH_PLACEMENTS: Version = [0, 4, 0];
 const FIRST_WITH_LIMITS: Version = [0, 5, 0];
 const FIRST_WITH_FORWARDS: Version = [0, 7, 0];
 const FIRST_WITH_GUESTS: Version = [0, 8, 0];
+const FIRST_WITH_BACKUPS: Version = [0, 9, 0];
 
 fn parse_version(text: &str) -> Version {
     let numbers: Vec<u32> = text.split('.').map(|number| number.parse().unwrap()).collect();
@@ -162,6 +164,22 @@ fn assert_guest_label_and_withdrawal(state: &Path, stored: &StoredState) {
     assert_eq!(invitations["withdrawn"].as_object().unwrap().len(), 1, "{invitations}");
 }
 
+/// Checks what [`Scene::add_takeover`] has left in a state directory, and the events that say who has changed access.
+fn assert_takeover_and_events(stored: &StoredState) {
+    let successor = stored.entries.iter().find(|entry| entry.container == "successor").unwrap();
+    assert!(successor.discovery.takeover);
+    assert_eq!(successor.ordinal, Some(7));
+
+    let events = serde_json::json!(*stored.events);
+    for kind in ["network-created", "rules-changed", "guest-added"] {
+        let mut all = events.as_array().unwrap().iter();
+        assert!(
+            all.any(|event| event["kind"] == kind && event.to_string().contains("root")),
+            "{kind}: {events}"
+        );
+    }
+}
+
 /// Checks what [`Scene::add_limited_host`] has left in a state directory.
 fn assert_limits(stored: &StoredState, region: &Path) {
     let limit = Limit::try_from(vec![tests::ids::PN3.parse().unwrap()]).unwrap();
@@ -207,7 +225,9 @@ fn the_state_of_every_release_opens_whole() {
         let containers = if has_placements { 5 } else { 3 };
         let forwards = if has_forwards { 2 } else { 0 };
         let guest_and_labelled = if has_guests { 2 } else { 0 };
-        assert_eq!(stored.entries.len(), containers + forwards + guest_and_labelled);
+        let has_takeover = release.version >= FIRST_WITH_BACKUPS;
+        let replicas = if has_takeover { 2 } else { 0 };
+        assert_eq!(stored.entries.len(), containers + forwards + guest_and_labelled + replicas);
         assert_eq!(stored.networks.len(), if has_forwards { 3 } else { 2 });
         assert_eq!(stored.known.len(), if has_limits { 2 } else { 1 });
         for entry in &stored.entries {
@@ -274,8 +294,21 @@ fn the_state_of_every_release_opens_whole() {
         if has_guests {
             assert_guest_label_and_withdrawal(&state, &stored);
         }
+        if has_takeover {
+            assert_takeover_and_events(&stored);
+        }
         issue().ok();
         assert_eq!(["a", "b", "c"].map(|host| load(host).unwrap()), ["a", "b", "c"]);
+    }
+}
+
+#[test]
+fn the_backup_of_every_release_is_restored_whole() {
+    let releases =
+        Vec::from_iter(releases().into_iter().filter(|release| release.version >= FIRST_WITH_BACKUPS));
+    assert!(!releases.is_empty());
+    for release in releases {
+        backup::assert_restored_whole(&release.dir.join("backup"));
     }
 }
 
@@ -412,10 +445,16 @@ fn record() {
     if version >= FIRST_WITH_GUESTS {
         scene.add_guest_label_and_withdrawal();
     }
+    if version >= FIRST_WITH_BACKUPS {
+        scene.add_takeover();
+    }
 
     scene.hosts[0].stop_agent();
     let _ = fs::remove_dir_all(&dir);
     copy(&scene.hosts[0].dir().join("state"), &dir.join("state"));
     copy(&scene.lab.dir().join("region"), &dir.join("region"));
     fs::write(dir.join("surface"), surface.into_iter().map(|item| item + "\n").collect::<String>()).unwrap();
+    if version >= FIRST_WITH_BACKUPS {
+        backup::record(&previous_binary(), &dir.join("backup"));
+    }
 }

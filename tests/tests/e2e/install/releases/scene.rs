@@ -181,6 +181,16 @@ impl Scene {
         super::wait_for_saved_members(&self.hosts[1], 10);
     }
 
+    /// Gives host a a container that has taken an ordinal over, and its predecessor. Needs 0.9.0 or later.
+    pub fn add_takeover(&mut self) {
+        for name in ["predecessor", "successor"] {
+            let container = self.hosts[0].container(name);
+            container.attach("back", "api", &["--ordinal", "7", "--takeover"]).ok();
+            self.containers.push(container);
+        }
+        super::wait_for_saved_members(&self.hosts[1], 12);
+    }
+
     fn has_saved(&self, file: &str) -> Result<(), String> {
         want(self.hosts[0].dir().join("state").join(file).exists(), file)
     }

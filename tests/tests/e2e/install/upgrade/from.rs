@@ -12,6 +12,7 @@ pub enum Release {
     V0_6_0,
     V0_7_0,
     V0_8_0,
+    V0_9_0,
 }
 
 impl Release {
@@ -22,6 +23,41 @@ impl Release {
             panic!("{variable} is not set: run this test with `make upgrade-check RELEASE=…`");
         };
         path.into()
+    }
+}
+
+mod v0_9_0 {
+    use super::Release;
+    use crate::install::upgrade;
+
+    #[test]
+    fn hosts_are_upgraded_one_by_one_under_traffic() {
+        upgrade::one_by_one(Release::V0_9_0);
+    }
+
+    #[test]
+    fn old_and_new_hosts_invite_renew_and_revoke_each_other() {
+        upgrade::invite_renew_and_revoke(Release::V0_9_0);
+    }
+
+    #[test]
+    fn hosts_add_upgrades_a_host_under_traffic() {
+        upgrade::by_hosts_add(Release::V0_9_0);
+    }
+
+    #[test]
+    fn no_request_fails_in_a_deploy_beside_an_old_host() {
+        upgrade::deploys::deploy_beside(Release::V0_9_0);
+    }
+
+    #[test]
+    fn links_carry_uploads_at_each_step_of_an_upgrade() {
+        upgrade::links::upload_at_each_step(Release::V0_9_0);
+    }
+
+    #[test]
+    fn a_guest_reaches_an_old_host_and_outlasts_a_rollback() {
+        upgrade::guests::visit_beside(Release::V0_9_0);
     }
 }
 
