@@ -1,6 +1,6 @@
 //! Writes replies from the zones. Pure.
 //!
-//! hickory's encoder (0.26.3) produces malformed messages when it truncates, and cannot hold a thousand records.
+//! hickory's encoder (0.26.4) compresses only 120 names, so a thousand records do not fit into its messages.
 
 use crate::message::question::{Edns, OPT_BYTES};
 use crate::message::{HEADER_BYTES, Transport, push_record, rtype};
