@@ -47,8 +47,7 @@ impl Scene {
         hosts[0].make_issuer();
         tests::lab::start(&hosts);
         // In an internal network, ours is the only interface by which gVisor can be recognised.
-        warren(&hosts[0], "network create shop --subnet 10.9.0.0/24 --internal --balance on --rules enforce")
-            .ok();
+        warren(&hosts[0], "network create shop --subnet 10.9.0.0/24 --internal --rules enforce").ok();
         shop::apply(&hosts[0], format!("sender box:{ALLOWED}/udp\nbox sender:80\n")).ok();
         eventually(seconds(30), "Docker has the network", || {
             want(docker.run(&["network", "inspect", "shop"]).code == 0, ())
@@ -144,6 +143,7 @@ fn no_denied_datagram_reaches_gvisor() {
 #[ignore = "needs runsc: make e2e-kernel KERNEL=oldest SUITES=gvisor"]
 fn gvisor_is_a_full_member_with_the_hosts_network_stack() {
     let scene = Scene::start();
+    warren(&scene.hosts[0], "network update shop --balance on").ok();
     let received = scene.run_under_fire("passing", "10.9.0.30", || scene.wait_for_line(ALLOWED));
     assert_eq!(received, format!("listening\n{ALLOWED}\n"));
 
