@@ -56,6 +56,7 @@ impl JoinAttempt {
         tracing::debug!(?responders, ?response, "probed the region");
         let response = response.unwrap_or_default();
         if let Some(address) = response.duplicate {
+            wire.counters().sightings.note_duplicate(address);
             return Err(JoinError::DuplicateHost { host: config.identity.host.clone(), address });
         }
         if let Some(bytes) = response.region_full {

@@ -58,7 +58,7 @@ use link::LinkState;
 pub use link::{Contact, LINKS_MAX, LinkPlan, LinkRoute, LinkSocket, Links, PacketSink};
 use peer::{Established, HostConnection};
 
-pub use reflection::{Reflection, reflect};
+pub use reflection::{Reflection, is_namesake_at, reflect};
 use socket::Socket;
 pub use tcp_listener::{bind_tcp, serve_tcp};
 

@@ -224,7 +224,15 @@ pub fn from_pem_file(path: &Path) -> Result<CertificateDer<'static>, String> {
 /// # Errors
 /// The file cannot be read or is not valid PEM.
 pub fn all_from_pem_file(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    Ok(pem::blocks(&pem::open(path)?, "CERTIFICATE")?.into_iter().map(Into::into).collect())
+    all_from_pem(&pem::open(path)?)
+}
+
+/// Reads all PEM certificates in a string.
+///
+/// # Errors
+/// The text is not valid PEM.
+pub fn all_from_pem(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    Ok(pem::blocks(text, "CERTIFICATE")?.into_iter().map(Into::into).collect())
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, MalformedCertificate> {

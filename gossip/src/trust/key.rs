@@ -152,7 +152,15 @@ impl SigningKey {
     /// # Errors
     /// Returns a description of the problem if the file is unreadable or does not contain an Ed25519 key.
     pub fn from_pem_file(path: &Path) -> Result<Self, String> {
-        let der = &super::pem::first(&super::pem::open(path)?, "PRIVATE KEY")?;
+        Self::from_pem(&super::pem::open(path)?)
+    }
+
+    /// Reads the text of such a file.
+    ///
+    /// # Errors
+    /// Returns a description of the problem if the text does not contain an Ed25519 key.
+    pub fn from_pem(text: &str) -> Result<Self, String> {
+        let der = &super::pem::first(text, "PRIVATE KEY")?;
         // PKCS #8 v2 appends the public key and has different length and version bytes, but the seed is at the same
         // offset.
         let is_ed25519 = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).is_ok();
