@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gossip::id::{DomainName, IfnamePrefix};
-use gossip::record::{NetworkRecord, Setting};
+use gossip::record::{NetworkRecord, Setting, Toggle};
 use node_state::error::Error;
 
 /// Space for domains in a network's record, in bytes. Each takes three more than its length.
@@ -44,6 +44,28 @@ impl NetworkChange {
             return Err(Error::invalid(message).hint("list a parent domain instead, or remove unused ones"));
         }
         Ok(value)
+    }
+
+    /// Gives `counter` to each value that this change names, even if the record has that value already. A host that is
+    /// down may have another one, which an old disk lacks.
+    pub(super) fn confirm(&self, record: &mut NetworkRecord, counter: u64) {
+        for (setting, wanted) in [
+            (&mut record.forwarding, self.forward),
+            (&mut record.requests, self.requests),
+            (&mut record.balance, self.balance),
+            (&mut record.internal, self.internal),
+        ] {
+            if let Some(is_on) = wanted {
+                *setting = Some(Toggle { counter, disabled: !is_on });
+            }
+        }
+
+        if let Some(domains) = record.domains.as_mut().filter(|_| !self.add_domains.is_empty()) {
+            domains.counter = counter;
+        }
+        if let Some(value) = self.ifname_prefix.clone() {
+            record.ifname_prefix = Some(Setting { counter, value });
+        }
     }
 
     /// The record with the new domains and interface prefix. Changed settings get `counter`.

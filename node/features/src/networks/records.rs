@@ -4,7 +4,7 @@ use std::iter;
 
 use gossip::View;
 use gossip::id::{IdOrName, NetworkId};
-use gossip::record::{MemberState, NetworkRecord, Toggle};
+use gossip::record::{COUNTER_MAX, MemberState, NetworkRecord, Toggle};
 use ipnet::{IpNet, Ipv4Net};
 use node_state::error::Error;
 use node_state::host::allocation::allocator::AddressRequirement;
@@ -48,8 +48,7 @@ pub(super) fn create_network(
     record.created = record.created.and(Some(true));
     // No host may see a new internal network without this setting, not even for a moment.
     if change.internal == Some(true) && local.resources().ledger.networks.get(network).is_none() {
-        record.internal =
-            Some(Toggle { counter: local.resources().ledger.setting_counter(&record), disabled: false });
+        record.internal = Some(Toggle { counter: setting_counter(local, &record), disabled: false });
     }
     if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
         let message = format!("{written} already has the subnet {}, not {subnet}", record.subnet);
@@ -144,7 +143,7 @@ pub(super) fn update_network(
 ) -> Result<(), Error> {
     let network = written.id(&local.here.region);
     let record = own_record(local, written)?;
-    let counter = local.resources().ledger.setting_counter(&record);
+    let counter = setting_counter(local, &record);
     check_counter(local, written, counter)?;
     if change.internal == Some(false) && record.is_internal() && local.here.limit.is_set() {
         let message = format!("a limited host cannot open the internal network {written}");
@@ -164,10 +163,24 @@ pub(super) fn update_network(
     if let Some(internal) = change.internal.filter(|internal| *internal != record.is_internal()) {
         record.internal = Some(Toggle { counter, disabled: !internal });
     }
+    // A network without a keeper ends with its last member, and a command that changes nothing must leave it so.
+    if has_keeper(local.view(), network) && !local.here.limit.is_set() {
+        change.confirm(&mut record, counter);
+    }
+
     local.report_settings(network, &before, &record);
     replace_network_record(local, network, &record);
     keep_settings(local, network, record);
     Ok(())
+}
+
+/// The counter for a new setting. The time puts it above the settings that an old disk lacks.
+fn setting_counter(local: &HostState, record: &NetworkRecord) -> u64 {
+    let next = local.resources().ledger.setting_counter(record);
+    if local.clock.is_doubted() {
+        return next;
+    }
+    next.max(local.events.now_ms().min(COUNTER_MAX / 4))
 }
 
 /// Fails if a setting with this counter would not take effect on all hosts.
@@ -203,8 +216,7 @@ pub(crate) fn with_forwarding(
     forward: Option<bool>,
 ) -> NetworkRecord {
     let Some(forward) = forward.filter(|forward| *forward != record.forwards()) else { return record };
-    record.forwarding =
-        Some(Toggle { counter: local.resources().ledger.setting_counter(&record), disabled: !forward });
+    record.forwarding = Some(Toggle { counter: setting_counter(local, &record), disabled: !forward });
     replace_network_record(local, network, &record);
     local.report_forwarding(network, forward);
     record

@@ -110,4 +110,56 @@ mod tests {
             }
         }
     }
+
+    fn switches(is_closed: bool) -> NetworkChange {
+        NetworkChange {
+            internal: Some(is_closed),
+            forward: Some(!is_closed),
+            requests: Some(!is_closed),
+            balance: Some(!is_closed),
+            ..NetworkChange::default()
+        }
+    }
+
+    /// etcd 16028: after a restore, new changes get lower numbers than the lost ones.
+    #[tokio::test(start_paused = true)]
+    async fn a_setting_from_after_a_restore_beats_those_that_the_disk_lacks() {
+        for is_closed_on_disk in [false, true] {
+            let start_ns = gossip::unix_ns();
+            let start = tokio::time::Instant::now();
+            let clock = move || start_ns + start.elapsed().as_nanos() as u64;
+            let wires = MemoryNetwork::new();
+            let restored = agent(&wires, 1, &kernel(1), MemoryStore::default(), clock).await;
+            let other = agent(&wires, 2, &kernel(2), MemoryStore::default(), clock).await;
+            restored.networks.create(named("lab"), None, false, switches(is_closed_on_disk)).await.unwrap();
+            other.networks.create(named("lab"), None, false, NetworkChange::default()).await.unwrap();
+            sleep(TICK * 10).await;
+            let disk = MemoryStore::default();
+            disk.copy_from(&restored.store);
+
+            for is_closed in [true, false, true, false] {
+                other.networks.update(named("lab"), switches(is_closed)).await.unwrap();
+            }
+            sleep(TICK * 10).await;
+            let other_disk = other.store.clone();
+            drop((restored, other));
+
+            let restored = agent(&wires, 1, &kernel(1), disk, clock).await;
+            sleep(TICK * 30).await;
+            restored.networks.update(named("lab"), switches(true)).await.unwrap();
+            let other = agent(&wires, 2, &kernel(2), other_disk, clock).await;
+            sleep(TICK * 60).await;
+
+            for host in [&restored, &other] {
+                let state = host.handle.snapshot();
+                let record = state.networks.get(named("lab").id(&host.handle.region)).unwrap();
+                assert_eq!(state.view.hosts_up().count(), 2);
+                assert!(record.is_internal(), "closed on disk: {is_closed_on_disk}");
+                assert!(
+                    !record.forwards() && !record.observes_requests() && !record.balances(),
+                    "{record:?}"
+                );
+            }
+        }
+    }
 }
