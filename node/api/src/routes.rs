@@ -119,7 +119,8 @@ fn network_routes() -> ApiRouter<ApiState> {
                 networks::remove,
                 operation(
                     "removeNetwork",
-                    "Removes a network that has no members, whichever hosts have created it.",
+                    "Removes a network that has no members, whichever hosts have created it. It stays if it has \
+                     `unreached_keepers`.",
                     &[NotFound, Conflict, Unavailable, Failed],
                 ),
             ),

@@ -9,7 +9,7 @@ use node_api::client::Client;
 use node_api::{
     ChangedRules, NetworkCheck, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings,
 };
-use node_state::error::Error;
+use node_state::error::{Error, ErrorKind};
 use node_state::host::allocation;
 use node_state::host::policy::RuleMode;
 use node_state::text::some_names;
@@ -190,14 +190,29 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
             };
             return update(client, network.get(), &change, *rules, *yes, out);
         }
-        Some(NetworkCommand::Rm { network }) => {
-            let network = network.get();
-            client.delete(&path(network))?;
-            let removed = serde_json::json!({ "removed": network });
-            out.one(&removed, &network.to_string(), || vec![format!("removed {network}")]);
-        }
+        Some(NetworkCommand::Rm { network }) => remove(client, network.get(), out)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn remove(client: &Client, network: &IdOrName<NetworkId>, out: &Output) -> Result<(), Error> {
+    client.delete(&path(network))?;
+    let keepers = match client.get::<NetworkDetail>(&path(network)) {
+        Ok(detail) => detail.unreached_keepers,
+        Err(error) if error.kind == ErrorKind::NotFound => Vec::new(),
+        Err(error) => return Err(error),
+    };
+
+    let mut removed = serde_json::json!({ "removed": network });
+    let mut text = format!("removed {network}");
+    if !keepers.is_empty() {
+        let hosts = some_names(&keepers);
+        removed["stays_on"] = serde_json::json!(keepers);
+        text = format!("this host no longer keeps {network}, but the network stays on {hosts}");
+        note(&format!("to remove it from the region, run `warren network rm {network}` on {hosts}"));
+    }
+    out.one(&removed, &network.to_string(), || vec![text]);
+    Ok(())
 }
 
 fn create(

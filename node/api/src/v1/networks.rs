@@ -11,7 +11,7 @@ use ipnet::Ipv6Net;
 use node_agent::AgentState;
 use node_features::networks::NetworkChange;
 use node_features::networks::records::is_ending;
-use node_features::networks::removal::remove_if_unused;
+use node_features::networks::removal::{remove_if_unused, unreached_keepers};
 use node_state::error::Error;
 use node_state::host::EventKind;
 use node_state::host::allocation;
@@ -88,6 +88,11 @@ pub struct NetworkDetail {
     #[serde(default)]
     #[schemars(with = "Vec<schema::HostId>")]
     pub heirs: Vec<HostId>,
+    /// The other hosts that go on keeping the network after its removal on this host, because one of the two is limited or
+    /// runs an early release.
+    #[serde(default)]
+    #[schemars(with = "Vec<schema::HostId>")]
+    pub unreached_keepers: Vec<HostId>,
     /// Number of live members by host.
     #[schemars(with = "BTreeMap<String, usize>")]
     pub members_by_host: BTreeMap<HostId, usize>,
@@ -349,6 +354,7 @@ fn detail(api: &ApiState, written: &IdOrName<NetworkId>) -> Result<NetworkDetail
     Ok(NetworkDetail {
         row,
         heirs: heirs.map(|(id, _)| id.clone()).collect(),
+        unreached_keepers: unreached_keepers(&state.view, &state.here, network),
         ula: projection::ula(network),
         created_here: state.journal.has_created(network),
         members_by_host,

@@ -4,11 +4,13 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use gossip::View;
 use gossip::id::{HostId, IdOrName, NetworkId};
 use gossip::record::MemberState;
 use node_agent::{Handle, HostRequest, lost_at_restart, wait_for_change};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
+use node_state::host::projection::LocalHost;
 use node_state::host::{EventKind, HostState, limit};
 use node_state::text::some_names;
 use serde::{Deserialize, Serialize};
@@ -108,11 +110,19 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
         return if was_created_here { Ok(None) } else { Err(not_found(written)) };
     };
 
-    let creators = unreached_creators(local, network);
+    let creators = unreached_keepers(local.view(), &local.here, network);
     if !creators.is_empty() && !local.journal.has_created(network) {
         let message = format!("{written} was created on {}, not on this host", some_names(&creators));
         return Err(Error::not_found(message)
             .hint("run the command there; if that host is gone for good, first run `warren hosts rm`"));
+    }
+
+    if !creators.is_empty() {
+        let what =
+            format!("{written}: this host no longer keeps it, but it stays on {}", some_names(&creators));
+        local.events.add(EventKind::NetworkChanged, what);
+        local.journal_mut().stop_keeping(network);
+        return Ok(Some(record.counter));
     }
 
     if !is_ending(local.view(), &local.journal, network, &record) {
@@ -120,9 +130,7 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
     }
 
     // The network disappears when its keepers have dropped it, and its last addresses have cooled down.
-    if creators.is_empty() {
-        local.journal_mut().announce_removals().networks.add(network, record.counter);
-    }
+    local.journal_mut().announce_removals().networks.add(network, record.counter);
     local.journal_mut().remove_network(network);
     Ok(Some(record.counter))
 }
@@ -164,13 +172,12 @@ pub(super) fn expire_removed_networks(local: &mut HostState) {
 }
 
 /// The other keepers that would not fetch this host's removal: early releases fetch none, and nobody asks a limited host.
-fn unreached_creators(local: &HostState, network: NetworkId) -> Vec<HostId> {
-    let mut creators = Vec::new();
-    for (id, host) in local.view().remaining_hosts().filter(|(id, _)| **id != local.here.host) {
-        if host.records.keeps(network) && (local.here.limit.is_set() || host.records.host.removals.is_none())
-        {
-            creators.push(id.clone());
+pub fn unreached_keepers(view: &View, here: &LocalHost, network: NetworkId) -> Vec<HostId> {
+    let mut keepers = Vec::new();
+    for (id, host) in view.remaining_hosts().filter(|(id, _)| **id != here.host) {
+        if host.records.keeps(network) && (here.limit.is_set() || host.records.host.removals.is_none()) {
+            keepers.push(id.clone());
         }
     }
-    creators
+    keepers
 }

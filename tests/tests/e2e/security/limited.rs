@@ -415,3 +415,31 @@ fn a_running_container_that_has_lost_its_member_is_a_finding() {
     docker.run(&["restart", "-t", "0", "db"]).ok();
     wait_for_no_finding(a, "container-detached", seconds(10));
 }
+
+#[test]
+fn a_limited_host_says_that_a_network_stays() {
+    let lab = Lab::new("stays");
+    let hosts = ["a", "pi"].map(|name| lab.host(name));
+    let [a, pi] = &hosts;
+    limit(&lab, pi);
+    lab::start(&hosts);
+    a.shell("warren network create backup").ok();
+    eventually(seconds(10), "pi knows the network", || {
+        want(pi.shell("warren network inspect backup").code == 0, ())
+    });
+
+    let removed = pi.shell("warren network create backup >&2 && warren network rm backup");
+    assert_eq!(removed.ok().stdout, "this host no longer keeps backup, but the network stays on a\n");
+    assert!(!pi.shell("warren events").ok().stdout.contains("network backup removed"));
+    pi.shell("warren network create backup").ok();
+    assert_eq!(json(pi, "network rm backup"), json!({"removed": "backup", "stays_on": ["a"]}));
+    assert_eq!(json(a, "network inspect backup")["removed"], false);
+
+    let advice = removed.stderr.split('`').nth_back(1).unwrap();
+    assert_eq!(a.shell(advice).ok().stdout, "removed backup\n");
+    for host in &hosts {
+        eventually(seconds(10), "the network is gone", || {
+            want(host.shell("warren network inspect backup").code == 4, host.name())
+        });
+    }
+}
