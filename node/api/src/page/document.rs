@@ -8,6 +8,7 @@ use gossip::record::MemberState;
 use gossip::{Liveness, View};
 use node_agent::AgentState;
 use node_features::paths::report::PathDetail;
+use node_state::finding::{Finding, Severity};
 use node_state::host::EventKind;
 use node_state::text::{count, size};
 
@@ -47,11 +48,11 @@ pub(super) fn render(
     };
     let missing = "<p>Select one above, or create one with <code>warren network create</code>.</p>";
     let main = [
-        to_do("problems", "To do, most important first", &status.problems),
+        to_do("problems", "To do, most important first", &messages(status, Severity::Problem)),
         networks(status, &state.view, scene),
         scene.map_or_else(|| section("map", "No network found", "", missing), network::render),
         hosts(state, paths),
-        to_do("warnings", "Warnings", &status.warnings),
+        to_do("warnings", "Warnings", &messages(status, Severity::Warning)),
         events(state),
     ];
     format!(
@@ -69,6 +70,23 @@ pub(super) fn render(
         region = escape(&status.region),
         version = escape(&status.version),
     )
+}
+
+fn messages(status: &Status, severity: Severity) -> Vec<String> {
+    status.findings.iter().filter(|finding| finding.severity == severity).map(public_message).collect()
+}
+
+/// Leaves out the same details as [`is_public`].
+fn public_message(finding: &Finding) -> String {
+    let what = match finding.code.as_str() {
+        "access-lost" => "this host has lost a guest, a forward, an exposed service or an invitation",
+        "forward-stopped" => "a forward or an exposed service cannot start",
+        "forward-full" => "a forward or an exposed service has refused clients at its limit",
+        "target-down" => "the target of a forward or an exposed service is down",
+        "invited-host-silent" => "an invited host has not answered yet",
+        _ => return finding.message.clone(),
+    };
+    format!("{what}: `warren status` has the details")
 }
 
 fn to_do(id: &str, title: &str, items: &[String]) -> String {

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Stdio;
 
+use tests::checks::findings::wait_for_finding;
 use tests::ids::PN;
 use tests::process::{self, Background};
 use tests::{Container, Host, Lab, eventually, seconds, want};
@@ -39,6 +40,46 @@ fn the_page_explains_only_edges_of_the_map_and_not_for_other_sites() {
     assert_eq!(page.status, 404);
     assert!(page.body.contains("No network found") && !page.body.contains("evil"), "{page:?}");
     assert!(page.head.iter().any(|line| line.contains("frame-ancestors 'none'")), "{:?}", page.head);
+}
+
+#[test]
+fn findings_on_the_page_name_no_target_and_no_invitation() {
+    let lab = Lab::new("page-private");
+    let hosts = ["a", "b"].map(|name| lab.host(name));
+    let [a, b] = &hosts;
+    a.make_issuer();
+    tests::lab::start(&hosts);
+    a.shell("warren network create shop && warren expose -d --network shop db 5432=127.0.0.77:15432").ok();
+    let invitation =
+        a.shell("warren invite --to 192.0.2.78 -o json").json()["id"].as_str().unwrap().to_owned();
+    let secrets = ["127.0.0.77", "15432", "192.0.2.78", &invitation];
+
+    wait_for_finding(a, ("target-down", "127.0.0.77"), seconds(30));
+    wait_for_finding(a, ("invited-host-silent", "192.0.2.78"), seconds(30));
+    assert_page_hides(a, "exposed service is down", &secrets);
+
+    eventually(seconds(10), "b has a's access list", || {
+        let lists = fs::read_to_string(b.dir().join("state/access.json")).unwrap_or_default();
+        want(lists.contains(&invitation), lists)
+    });
+    a.stop_agent();
+    for name in ["forwards.json", "invitations.json", "access.json"] {
+        fs::remove_file(a.dir().join("state").join(name)).unwrap();
+    }
+    a.restart_agent();
+    wait_for_finding(a, ("access-lost", "127.0.0.77:15432"), seconds(30));
+    wait_for_finding(a, ("access-lost", &invitation), seconds(30));
+    assert_page_hides(a, "this host has lost", &secrets);
+}
+
+#[track_caller]
+fn assert_page_hides(host: &Host, shown: &str, secrets: &[&str]) {
+    let page = host.get("/").unwrap().body;
+    let content = page.split("main>").nth(1).unwrap();
+    assert!(content.contains(shown), "{content}");
+    for secret in secrets {
+        assert!(!content.contains(secret), "{secret}: {content}");
+    }
 }
 
 /// Connects twice a second, and sends `kilobytes` kB on each connection.
