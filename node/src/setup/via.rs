@@ -1,11 +1,14 @@
 //! `warren up --via`: where a host reaches its region from outside.
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::Path;
 use std::time::Duration;
 
 use gossip::invitation::Token;
 use node_agent::store::{known_hosts, save_displaced_seeds};
-use node_api::client::block_on;
+use node_api::Status;
+use node_api::client::{Client, block_on};
 use node_features::certificates;
 use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
@@ -40,6 +43,17 @@ impl Via {
         Ok(Via { addresses: addresses.collect(), seed })
     }
 
+    /// Reads the `--via` of a host that has joined earlier. The region's port applies unless the text has one.
+    pub fn for_host(text: &str, config: &Config) -> Result<Via, Error> {
+        let port = config.gossip.seeds.first().and_then(|seed| seed.rsplit(':').next()?.parse().ok());
+        Via::read(text, port)
+    }
+
+    /// The addresses and the name, for `gossip.seeds`.
+    pub fn seeds(&self) -> Vec<String> {
+        self.addresses.iter().map(ToString::to_string).chain(self.name()).collect()
+    }
+
     /// The name in a token, if it resolves soon. The token's addresses may work without it.
     pub fn in_token(token: &Token) -> Option<Via> {
         let (name, (found, result)) = (token.relay().name.clone()?, std::sync::mpsc::channel());
@@ -58,12 +72,11 @@ impl Via {
 /// # Errors
 /// This host is in no region with others, or none of them answers at `--via`.
 pub fn relocate(args: &Choices, config: &Config, settings: &mut ConfigDocument) -> Result<bool, Error> {
-    let port = config.gossip.seeds.first().and_then(|seed| seed.rsplit(':').next()?.parse().ok());
-    let seeds = match args.via.as_ref().map(|via| Via::read(via, port)).transpose()? {
+    let seeds = match args.via.as_ref().map(|via| Via::for_host(via, config)).transpose()? {
         Some(via) if config.is_remote() => {
-            let seeds = via.addresses.iter().map(ToString::to_string).chain(via.name());
-            return settings.set("gossip.seeds", seeds.collect::<toml_edit::Array>()).map(|()| false);
+            return settings.set("gossip.seeds", toml_edit::Array::from_iter(via.seeds())).map(|()| false);
         }
+        Some(via) if add_seed(&via, settings)? => Vec::new(),
         Some(via) => match seeds_from_here(&via, &settings.check(&address::find)?) {
             // A script may repeat the command with which the host has joined. The report says if it is cut off.
             Err(_) if args.token.is_some() => return Ok(false),
@@ -75,6 +88,45 @@ pub fn relocate(args: &Choices, config: &Config, settings: &mut ConfigDocument) 
     };
     save_displaced_seeds(&config.state_dir, &seeds)
         .map_err(|error| Error::failed(format!("cannot write to {}: {error}", config.state_dir.display())))
+}
+
+/// Makes `via` the first seed, if it is new to this host, and the two reach each other at their own addresses. Returns
+/// whether it has.
+fn add_seed(via: &Via, settings: &mut ConfigDocument) -> Result<bool, Error> {
+    let present = settings.check(&address::find)?;
+    let known = known_hosts(&present.state_dir).unwrap_or_default();
+    if present.gossip.seeds.contains(&via.seed)
+        || known.iter().any(|host| via.addresses.contains(&host.address))
+    {
+        return Ok(false);
+    }
+
+    let Ok(identity) = certificates::load_valid(&present) else { return Ok(false) };
+    let is_ready = Client::new(present.socket()).get::<Status>("/v1/status").is_ok_and(|status| status.ready);
+
+    let mut seeds = via.seeds();
+    seeds.extend(present.gossip.seeds.iter().filter(|seed| !via.seeds().contains(seed)).cloned());
+    let seeds = toml_edit::Array::from_iter(seeds);
+
+    // The host's address follows from the route to its first seed.
+    let mut trial = ConfigDocument::parse(Path::new(DEFAULT_PATH), Some(settings.text()))?;
+    trial.remove("gossip.seeds");
+    trial.set("gossip.seeds", seeds.clone())?;
+    let config = trial.check(&address::find)?;
+
+    // A host that works keeps its address, and the seeds of its operator.
+    if is_ready
+        && (config.underlay.address != present.underlay.address || settings.is_operators("gossip.seeds"))
+    {
+        return Ok(false);
+    }
+
+    let asked = BTreeMap::from([(via.seed.clone(), None)]);
+    if block_on(displacement::needed_seeds(&config, &identity, asked))? != Some(Vec::new()) {
+        return Ok(false);
+    }
+    settings.set("gossip.seeds", seeds)?;
+    Ok(true)
 }
 
 /// The seeds that a host needs if it reaches its region at `via`.
