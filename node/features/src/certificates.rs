@@ -41,6 +41,9 @@ pub(crate) use self::renewal::{CertificateRequest, ISSUE_TIMEOUT};
 
 /// The name of the CA's key file.
 pub const CA_KEY: &str = "ca.key";
+/// Completes advice to use a copy of that key.
+pub const KEY_IN_BACKUP: &str =
+    "`tar --zstd -xOf FILE state/ca.key` prints the key from a file of `warren backup`";
 /// The name of the new CA's key file during a rotation.
 pub const NEXT_CA_KEY: &str = "ca-next.key";
 /// A file that exists if `warren up` has started this region with a key that it found.

@@ -14,7 +14,7 @@ use node_state::finding::{Finding, Impact};
 use node_state::text::{count, duration, shell_word};
 
 use super::holders::{awaiting_renewal, host_certificates};
-use super::{Certificates, REUSED_CA_KEY, expiry};
+use super::{Certificates, KEY_IN_BACKUP, REUSED_CA_KEY, expiry};
 
 /// `name_refused` is the reason for which another host has just refused this host's name.
 pub(super) fn all(
@@ -116,8 +116,8 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
              `warren hosts add --replace {issuer} USER@HOST` there"
         ),
         None => format!(
-            "Copy the backup of ca.key to {state_dir} on a host without a limit. If there is no backup, read \"The last \
-             issuer is lost\" in the manual"
+            "Copy the backup of ca.key to {state_dir} on a host without a limit; {KEY_IN_BACKUP}. If there is no backup, \
+             read \"The last issuer is lost\" in the manual"
         ),
     };
     Some(Finding::problem("issuer-missing", Impact::Trust, &state.here.region, what, fix))

@@ -140,7 +140,15 @@ pub fn rotate(
         update_files(dir, &publish(client, &start_rotation(&trust, &ca, &successor, validity))?.trust()?)?;
     }
     let left_behind = complete(client, retire)?;
-    let done = format!("region {} has a new CA; back up {}", region.region, dir.join(CA_KEY).display());
+    let mut done = format!(
+        "region {} has a new CA, and refuses earlier backups: run `warren backup FILE` on each host that has one",
+        region.region
+    );
+    if dir == region.state_dir {
+        done += ", and on this one, which has the new key";
+    } else {
+        done += &format!(". None of them has the new key, so keep a copy of {}", dir.join(CA_KEY).display());
+    }
     Ok(report(out, &done, left_behind))
 }
 

@@ -4,6 +4,7 @@ use gossip::id::HostId;
 use node_api::client::Client;
 use node_api::client::http::segment;
 use node_api::{HostRow, RegionDetail};
+use node_features::certificates::KEY_IN_BACKUP;
 use node_features::certificates::ca_files::{CA_LIFETIME, valid_for};
 use node_features::certificates::statements::{add_issuer, hosts_losing_trust, revoke};
 use node_state::error::Error;
@@ -39,7 +40,7 @@ impl Replacement<'_> {
 
         let trust = region.trust()?;
         let copy_key = format!(
-            "copy the backup of ca.key to {} on this host, and run this again",
+            "copy the backup of ca.key to {} on this host, and run this again; {KEY_IN_BACKUP}",
             region.state_dir.display()
         );
         let authority =
