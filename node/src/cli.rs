@@ -232,7 +232,7 @@ fn dispatch(cli: Cli) -> Result<ExitCode, Error> {
     match cli.command {
         RootCommand::Up(args) => up::run(args, out),
         RootCommand::Down(args) => down::run(&args, &out),
-        RootCommand::Backup(args) => backup::run(&args, &out),
+        RootCommand::Backup(args) => backup::run(&client, &args, &out),
         RootCommand::Agent(args) => agent::run(args),
         RootCommand::Engine(args) => engine::run(args),
         RootCommand::Reset(args) => reset::run(args),

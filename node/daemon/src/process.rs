@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use gossip::Identity;
 use gossip::quic::Quic;
 use gossip::stand_in::is_stand_in;
+use gossip::{Identity, Wire as _};
 use netplumb::engine::EngineClient;
 use netplumb::engine::privileges::raise_fd_limit;
 use netplumb::{Kernel, NetlinkKernel};
@@ -23,7 +23,7 @@ use node_features::catalog;
 use node_features::certificates::{self, Certificates};
 use node_features::paths::carry_packets;
 use node_features::region::address::{self, AddressChange};
-use node_features::region::{answer_joining_hosts, displacement};
+use node_features::region::{answer_joining_hosts, displacement, restored};
 use node_runtimes::docker::Plugin;
 use node_runtimes::internal::RouteCheck;
 use node_runtimes::orchestrators::{kubernetes, nomad};
@@ -66,6 +66,7 @@ pub fn start(
     beside: Box<dyn FnOnce() + Send>,
 ) -> Result<ExitCode, Error> {
     service::exit_on_panic();
+    restored::check(&config)?;
     let inherited = Inherited::take_all();
     let certificates =
         Certificates::new(certificates::load(&config)?, Arc::new(displacement::applied(config.clone())));
@@ -252,14 +253,17 @@ fn note_start(config: &Config, store: &DirStore, boot_id: &str) {
 }
 
 /// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes
-/// a restart. The engine holds the containers' sockets meanwhile.
+/// a restart. The engine holds the containers' sockets meanwhile. Fails if the agent has to end instead.
 async fn next_address(
     config: &Config,
     identity: &Identity,
     wire: &Quic,
     agent: &Handle,
 ) -> Result<IpAddr, Error> {
+    let counters = wire.counters();
+    let running = displacement::applied(config.clone());
     let change = tokio::select! {
+        error = restored::wait_for_refusal(&running, &counters, agent) => return Err(error),
         change = address::changed(config, agent.state.clone()) => change,
         () = displacement::changed(config, identity, wire, agent) => return Ok(config.underlay.address),
     };

@@ -10,6 +10,7 @@ mod joining_hosts;
 mod memory;
 mod removal;
 mod removal_sync;
+pub mod restored;
 mod revocation;
 mod rollback;
 mod saved_hosts;
@@ -33,7 +34,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use confirm_revocation::RevocationSpread;
-pub use findings::{not_ready, seeds_unreachable};
+pub use findings::{is_revocation, not_ready, seeds_unreachable};
 pub(crate) use join::{Joiner, start_delay};
 pub use joining_hosts::answer_joining_hosts;
 pub(crate) use revocation::{expel, was_revocation_interrupted};

@@ -1,5 +1,7 @@
 //! `warren backup`.
 
+mod check;
+
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
@@ -10,13 +12,13 @@ use std::process::ExitCode;
 use node_agent::store::{damaged_files, write_whole};
 use node_api::client::Client;
 use node_features::certificates;
-use node_features::region::address;
+use node_features::region::{address, restored};
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
 
 use super::output::{self, Output};
 use super::up::require_root;
-use crate::setup::backup::Backup;
+use crate::setup::backup::{Backup, destination};
 use crate::setup::config_document::ConfigDocument;
 use crate::setup::membership::is_agent_running;
 
@@ -29,15 +31,27 @@ use crate::setup::membership::is_agent_running;
 pub struct BackupArgs {
     /// The file to create or replace; `-` writes to standard output
     file: PathBuf,
+    /// Change nothing, but check that this file can be restored; `-` reads standard input. On a host of its region, also
+    /// check that the region still accepts it
+    #[arg(long)]
+    check: bool,
 }
 
-pub fn run(args: &BackupArgs, out: &Output) -> Result<ExitCode, Error> {
+pub fn run(client: &Client, args: &BackupArgs, out: &Output) -> Result<ExitCode, Error> {
+    if args.check {
+        return check::run(client, &args.file, out);
+    }
+
     require_root()
         .map_err(|error| Error { message: "only root can read this host's keys".to_owned(), ..error })?;
     let is_piped = args.file == Path::new("-");
     check_destination(&args.file, is_piped)?;
 
     let config = read_config()?;
+    // A shell may have opened the file, to append to it.
+    let target =
+        if is_piped { fs::read_link("/proc/self/fd/1").unwrap_or_default() } else { args.file.clone() };
+    destination::check(&target, &config)?;
     check_whole(&config)?;
     if is_agent_running(&config)
         && let Err(error) = Client::new(config.socket()).post::<serde_json::Value>("/v1/state/save", &())
@@ -100,6 +114,7 @@ fn read_config() -> Result<Config, Error> {
 fn check_whole(config: &Config) -> Result<(), Error> {
     let identity = certificates::load(config)?;
     certificates::authority(&config.state_dir, None, &identity.trust.current())?;
+    restored::check(config)?;
 
     // No backup has the members.
     let members = config.state_dir.join("members");

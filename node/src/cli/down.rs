@@ -8,7 +8,7 @@ use node_agent::store::gone;
 use node_api::client::block_on;
 use node_daemon::log::LogArgs;
 use node_features::certificates::CA_KEY;
-use node_features::region::address;
+use node_features::region::{address, restored};
 use node_runtimes::disconnections;
 use node_runtimes::removal::{Disconnected, NetworkRemoval};
 use node_state::config::{Config, DEFAULT_PATH, DEFAULT_STATE_DIR};
@@ -132,7 +132,7 @@ fn prepare_container() -> Result<(), Error> {
             .hint("run `docker compose stop warren && docker compose run --rm warren down --yes`"));
     }
 
-    if config.tls.cert.exists() {
+    if config.tls.cert.exists() && !restored::is_refused(&config.state_dir) {
         image::start_last_agent(&config);
     }
     Ok(())
@@ -148,12 +148,14 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     let config = settings.check(&address::unused)?;
     systemd::stop_failing(progress)?;
     let membership = Membership::read(&config)?;
-    if !args.yes {
+    // The original has the keys and the guests, and stays in the region.
+    let is_copy = restored::is_refused(&config.state_dir);
+    if !args.yes && !is_copy {
         confirm(&losses(&config, &membership), args)?;
     }
 
     let ca_key = config.state_dir.join(CA_KEY);
-    let deletes_ca_key = membership.other_hosts > 0 && ca_key.exists();
+    let deletes_ca_key = membership.other_hosts > 0 && ca_key.exists() && !is_copy;
 
     let mut networks = NetworkRemoval::new(&config);
     if membership.agent_pid().is_some() {
@@ -182,6 +184,7 @@ fn leave(args: &DownArgs, log: &LogArgs, progress: &mut Progress) -> Result<Host
     let host = &config.host;
     let left = is_member.then(|| config.region.to_string());
     let summary = match &left {
+        Some(region) if is_copy => format!("Removed this copy of {host}. Region {region} is unchanged."),
         Some(region) if region_informed => format!("{host} has left region {region}."),
         Some(region) => format!(
             "Removed warren from {host}, but could not tell region {region}. If this machine is still listed there, run \

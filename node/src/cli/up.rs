@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use node_daemon::log::LogArgs;
 use node_daemon::{process, service};
-use node_features::region::displacement;
+use node_features::region::{displacement, restored};
 use node_state::config::Config;
 use node_state::error::Error;
 
@@ -75,6 +75,11 @@ fn start_container(mut args: UpArgs, out: Output) -> Result<ExitCode, Error> {
         ));
     }
 
+    if restored::is_refused(&config.state_dir) {
+        return Err(Error::unavailable("this machine stays out of the region, because the backup's host was running elsewhere")
+            .hint("run `docker compose stop warren && docker compose run --rm warren down --yes`. To replace that machine, switch it off for good, and start this container again"));
+    }
+
     let is_host = config.tls.cert.exists();
     args.no_token = true;
     args.choices.token = args.choices.token.or_else(image::token);
@@ -111,10 +116,12 @@ fn set_up(args: UpArgs, out: Output) -> Result<ExitCode, Error> {
     let mut setup = HostSetup::choose(&args, token)?;
     setup.check_gossip_port()?;
     let has_joined = setup.join()?;
+    // The certificate in a backup may have expired, and `--via` needs a valid one.
+    let is_renewed = args.restore.is_some() && setup.certify()?;
     let has_moved = !has_joined && !args.joined && setup.relocate()?;
     setup.check_underlay()?;
     let has_opened_ports = setup.open_firewall()?;
-    let is_certified = has_joined || setup.certify()?;
+    let is_certified = has_joined || is_renewed || setup.certify()?;
     let running = setup.read_membership()?;
     let has_new_plugin = setup.install_orchestrators()?;
 

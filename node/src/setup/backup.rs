@@ -1,6 +1,9 @@
 //! A host's backup: its configuration, its keys and its lasting state.
 
+mod addresses;
 mod archive;
+pub(crate) mod destination;
+pub(crate) mod reading;
 pub(crate) mod restore;
 
 use std::path::{Path, PathBuf};
@@ -33,9 +36,9 @@ pub struct BackupManifest {
     /// That of the state directory.
     format: u32,
     /// The release that has written it.
-    version: String,
-    region: Region,
-    host: HostId,
+    pub version: String,
+    pub region: Region,
+    pub host: HostId,
     /// In seconds since 1970.
     created: i64,
     /// Whether it has the key of the region's CA.

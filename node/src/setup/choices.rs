@@ -9,6 +9,7 @@ use gossip::id::{HostId, Region};
 use gossip::identity::Identity;
 use gossip::invitation::Token;
 use gossip::quic::bind_tcp;
+use gossip::trust::authority::Authority;
 use node_daemon::group::group_id;
 use node_daemon::ports::{PortOwner, port_owners, vxlan_rival};
 use node_features::certificates::{self, ca_files};
@@ -33,12 +34,12 @@ pub struct Choices {
     host: Option<HostId>,
     /// Address of this host that warren uses [default: the one with a route to the region]
     #[arg(long, value_parser = host_address)]
-    address: Option<IpAddr>,
+    pub(super) address: Option<IpAddr>,
     /// Address at which other hosts reach this one, if 1:1 NAT maps it to this host
     #[arg(long, value_name = "ADDRESS", value_parser = public_address)]
     pub(super) public: Option<IpAddr>,
     /// Address or name at which this host reaches the region, if the token does not have it. Without a token: where it
-    /// reaches the region after it or its relay has moved
+    /// reaches the region after it or the other hosts have moved
     #[arg(long, value_name = "ADDRESS")]
     pub via: Option<String>,
     /// Join as a remote host, which others need not dial [default: if there is NAT on the way]
@@ -264,6 +265,10 @@ pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<
     }
     let (dir, Tls { ca, cert, key, lifetime }) = (&config.state_dir, &config.tls);
     let is_issuer = dir.join(certificates::CA_KEY).exists();
+    if !is_issuer && has_issued_own_certificate(config) {
+        // The agent renews it, and no other host may be able to.
+        return Ok(false);
+    }
     if !is_issuer && (ca.exists() || !config.other_seeds().is_empty()) {
         let hint = "run `warren invite` on another host, and then `warren up TOKEN` here";
         return Err(Error { hint: Some(hint.to_owned()), ..error });
@@ -284,6 +289,13 @@ pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<
     let key = ca_files::key_at(key)?;
     ca_files::issue(&issuer, &config.host, (&key, &gossip::Limit::default()), *lifetime, cert, true)?;
     Ok(true)
+}
+
+/// Whether the host is an issuer of `warren region issuer add`.
+fn has_issued_own_certificate(config: &Config) -> bool {
+    let Ok(identity) = certificates::load(config) else { return false };
+    let issuer = identity.certificate().chain.get(1).cloned();
+    issuer.is_some_and(|issuer| Authority::open(issuer, identity.key().clone()).is_ok())
 }
 
 /// Whether the configuration specifies certificate files. `warren up` never changes such files.

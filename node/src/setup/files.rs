@@ -28,7 +28,8 @@ impl InstalledFiles {
         self.has_written.get()
     }
 
-    fn paths(&self) -> Vec<PathBuf> {
+    /// The listed files.
+    pub fn paths(&self) -> Vec<PathBuf> {
         fs::read_to_string(&self.list).unwrap_or_default().lines().map(PathBuf::from).collect()
     }
 

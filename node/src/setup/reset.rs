@@ -14,6 +14,7 @@ use node_daemon::log::LogArgs;
 use node_daemon::{engine, group};
 use node_features::certificates::{CA_KEY, NEXT_CA_KEY};
 use node_features::forwards::status::{end_all, remove_sockets};
+use node_features::region::restored;
 use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
 use node_state::error::Error;
 use node_state::host::model::ItemId;
@@ -122,6 +123,8 @@ pub fn remove_state(config: &Config, progress: &Progress) -> Result<(), Error> {
             .and_then(|()| sync_name(&file))
             .map_err(|e| Error::failed(format!("cannot remove {}: {e}", file.display())))?;
     }
+    restored::forget(dir)
+        .map_err(|error| Error::failed(format!("cannot change {}: {error}", dir.display())))?;
     if dir == Path::new(DEFAULT_STATE_DIR) {
         match gone(std::fs::remove_dir_all(dir)).and_then(|()| sync_name(dir)) {
             Ok(()) => {}

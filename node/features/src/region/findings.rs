@@ -22,8 +22,8 @@ use crate::paths::plan::tcp_port;
 const LOST_HOSTS_MAX: usize = 8;
 /// How many silent hosts are reported at a time.
 const SILENT_NAMED_MAX: usize = 10;
-const MOVED: &str = "if this host has moved to another network, run `warren up --via ADDRESS`, with the public address of \
-                     another host";
+const MOVED: &str = "if this host has moved to another network, or the others have new addresses, run \
+                     `warren up --via ADDRESS`, with the public address of another host";
 
 pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Finding> {
     let role = if state.is_revoked { Finding::explains_silence } else { Finding::follows_from_silence };
@@ -49,6 +49,11 @@ pub(super) fn all(state: &AgentState, config: &Config, now: Instant) -> Vec<Find
 /// Why the agent is not ready.
 pub fn not_ready(state: &AgentState, config: &Config) -> Option<Finding> {
     cut_off(state, config).or_else(|| state.host.missing_underlay())
+}
+
+/// Whether a finding says that the region has revoked this host.
+pub fn is_revocation(finding: &Finding) -> bool {
+    finding.fix == RETURN
 }
 
 /// Why this host is not in touch with its region.

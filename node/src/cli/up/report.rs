@@ -12,6 +12,7 @@ use node_api::client::Client;
 use node_api::{Invitation, InvitationRequest, NetworkDetail, NetworkRequest, Status};
 use node_daemon::service;
 use node_features::certificates::CA_KEY;
+use node_features::region::{is_revocation, restored};
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::{Error, ErrorKind};
 use node_state::text::count;
@@ -195,9 +196,11 @@ fn wait_until_ready(
 ) -> Result<(), Error> {
     let before = progress.elapsed();
     loop {
-        let why = match client.get::<Status>("/v1/status") {
+        let status = client.get::<Status>("/v1/status");
+        restored::check(config)?;
+        let why = match status {
             Ok(status) if status.ready => return Ok(()),
-            Ok(status) if is_restored && let Some(error) = without_survivors(&status) => return Err(error),
+            Ok(status) if is_restored && let Some(error) = failed_restore(&status) => return Err(error),
             Ok(mut status) => status.problems.drain(..).next().unwrap_or_default(),
             Err(error) if error.kind == ErrorKind::NoAgent => "the agent is starting".to_owned(),
             Err(error) => return Err(error),
@@ -220,7 +223,23 @@ fn wait_until_ready(
     }
 }
 
-/// The error for a restored host that has found all others dead. Waiting would not help.
+/// The error for a restored host, if waiting would not help.
+fn failed_restore(status: &Status) -> Option<Error> {
+    for finding in &status.findings {
+        if is_revocation(finding) || finding.code == "host-refused" {
+            let message = format!("{} is restored, but cannot return: {}", status.host, finding.what);
+            return Some(Error::unavailable(message).hint(&finding.fix));
+        }
+    }
+
+    // The agent is about to find out whether the original is still running.
+    if status.findings.iter().any(|finding| finding.code == "host-duplicate") {
+        return None;
+    }
+    without_survivors(status)
+}
+
+/// The error for a restored host that has found all others dead.
 fn without_survivors(status: &Status) -> Option<Error> {
     let count = status.hosts.values().sum::<usize>();
     let down =
@@ -229,7 +248,10 @@ fn without_survivors(status: &Status) -> Option<Error> {
         return None;
     }
 
-    let advice = status.problems.first()?;
+    let advice = format!(
+        "{}. If another host is running, `warren backup --check FILE` there says whether the region still accepts this backup",
+        status.problems.first()?
+    );
     Some(
         Error::unavailable(format!("{} is restored and running, but no other host answers", status.host))
             .hint(advice),

@@ -1,46 +1,43 @@
 //! `warren up --restore`: puts a backup's files in place. It checks everything before it writes anything.
 
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
 
-use node_agent::store::{FORMAT, create_directories, create_directory, forget_region, write_whole};
-use node_features::access;
+use gossip::quic::is_namesake_at;
+use node_agent::store::{create_directories, create_directory, forget_region, gone, write_whole};
+use node_api::client::block_on;
 use node_features::certificates::{CA_KEY, NEXT_CA_KEY};
-use node_features::region::address;
+use node_features::region::{address, restored};
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
-use node_state::host::model::{HostItems, ItemFile};
+use node_state::host::model::ItemFile;
 use node_state::text::{count, duration};
+use serde::Serialize;
+use tokio::time::timeout;
 
-use super::{
-    Backup, BackupManifest, CA, CERTIFICATE, CONFIGURATION, HOST_KEY, MANIFEST, STATE, archive, in_state,
-};
+use super::{Backup, CA, CERTIFICATE, HOST_KEY, STATE, addresses, in_state, reading};
 use crate::setup::choices::Choices;
 use crate::setup::config_document::{ConfigDocument, config_or_defaults};
+use crate::setup::init::image;
 use crate::setup::membership::is_agent_running;
 use crate::setup::pending::PendingStep;
-use crate::setup::via::Via;
 
-/// The settings that may name an address of the former machine.
-const ADDRESS_KEYS: [&str; 6] = [
-    "underlay.address",
-    "underlay.public",
-    "gossip.listen",
-    "gossip.advertise",
-    "relay.addresses",
-    "relay.tcp_listen",
-];
+/// How long the former machine may take to answer.
+const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// By how many seconds the clocks of two machines may differ.
+const CLOCK_TOLERANCE_S: i64 = 300;
 
 /// Makes this machine the host of a backup. Returns what the operator should know.
 pub fn restore(file: &Path, args: &Choices) -> Result<Vec<String>, Error> {
-    let mut backup = read(file)?;
-    let mut notes = vec![summary(&backup.manifest)];
-    let settings = adapt_settings(&backup, args, &mut notes)?;
+    let mut backup = reading::read(file)?;
+    let mut notes = introduction(&backup);
+    let mut settings = backup.settings()?;
+    let lost_address = addresses::adapt(&mut settings, args, &mut notes)?;
     let config = settings.check(&address::unused)?;
     check_no_host(&backup, &config)?;
-    review_access(&mut backup, &mut notes)?;
+    check_original_is_off(&backup, &config)?;
+    review_items(&mut backup, &mut notes)?;
 
     let pending = PendingStep::restore(&config.state_dir);
     pending.begin()?;
@@ -52,130 +49,67 @@ pub fn restore(file: &Path, args: &Choices) -> Result<Vec<String>, Error> {
         ))
     })?;
     pending.end()?;
+
+    // The new address may follow from the hosts in the files that were just written.
+    notes.extend(lost_address.map(|lost| addresses::explain_choice(lost, &settings)));
     Ok(notes)
 }
 
-/// Fails if a restore was interrupted. Half of a backup would look like a host that has lost its networks.
+/// Fails if a restore was refused or interrupted. Half of a backup would look like a host that has lost its networks.
 pub fn check_complete() -> Result<(), Error> {
-    if PendingStep::restore(&config_or_defaults()?.state_dir).is_due() {
+    let config = config_or_defaults()?;
+    restored::check(&config)?;
+    if PendingStep::restore(&config.state_dir).is_due() {
         return Err(Error::conflict("a restore was interrupted on this machine")
             .hint("run `warren up --restore FILE` again, or give it up with `warren down`"));
     }
     Ok(())
 }
 
-fn read(file: &Path) -> Result<Backup, Error> {
-    let files = archive::unpack(open(file)?).map_err(damaged)?;
+fn introduction(backup: &Backup) -> Vec<String> {
+    let mut notes = vec![format!(
+        "restoring {}. Unless another host has survived, later changes are undone: also withdrawn rules, removed guests \
+         and revocations",
+        backup.summary()
+    )];
 
-    for required in [MANIFEST, CONFIGURATION, CA, CERTIFICATE, HOST_KEY] {
-        if !files.contains_key(Path::new(required)) {
-            return Err(damaged(format!("it lacks {required}")));
-        }
-    }
-
-    let manifest: BackupManifest = serde_json::from_slice(&files[Path::new(MANIFEST)]).map_err(damaged)?;
-    if manifest.format > FORMAT {
-        return Err(Error::invalid(format!(
-            "warren {} has written the backup in a newer format",
-            manifest.version
-        ))
-        .hint("install that version, and run this again"));
-    }
-    Ok(Backup { manifest, files })
-}
-
-/// Refuses an empty input, which is what a failed `ssh` leaves in a pipe.
-fn open(file: &Path) -> Result<impl BufRead, Error> {
-    let is_piped = file == Path::new("-");
-    let name = if is_piped { "standard input".into() } else { file.to_string_lossy() };
-
-    let source: Box<dyn Read> = if is_piped {
-        Box::new(io::stdin())
-    } else {
-        Box::new(File::open(file).map_err(|error| unreadable(&name, error))?)
-    };
-    let mut input = BufReader::new(source);
-    if input.fill_buf().map_err(|error| unreadable(&name, error))?.is_empty() {
-        return Err(unreadable(&name, "it is empty"));
-    }
-    Ok(input)
-}
-
-fn unreadable(name: &str, reason: impl std::fmt::Display) -> Error {
-    Error::invalid(format!("cannot read a backup from {name}: {reason}"))
-        .hint("nothing was changed; give the file that `warren backup` has written")
-}
-
-fn damaged(reason: impl std::fmt::Display) -> Error {
-    Error::invalid(format!("the file is damaged, or does not come from `warren backup`: {reason}"))
-        .hint("nothing was changed; copy it again, decrypt it, or use an earlier backup")
-}
-
-fn summary(manifest: &BackupManifest) -> String {
-    let age = duration(gossip::unix_s().saturating_sub(manifest.created).max(0).cast_unsigned());
-    format!(
-        "restoring {} of region {} as it was {age} ago. Unless another host has survived, later changes are undone: \
-         also withdrawn rules, removed guests and revocations",
-        manifest.host, manifest.region
-    )
-}
-
-/// The backup's configuration, without what `warren up` has chosen for the former machine.
-fn adapt_settings(backup: &Backup, args: &Choices, notes: &mut Vec<String>) -> Result<ConfigDocument, Error> {
-    let text = gossip::text_file::read(backup.files[Path::new(CONFIGURATION)].as_slice()).map_err(damaged)?;
-    let mut settings = ConfigDocument::parse(Path::new(DEFAULT_PATH), Some(text))?;
-    if !settings.has("host") {
-        settings.set("host", backup.manifest.host.as_str())?;
-    }
-
-    let config = settings.check(&address::unused)?;
-    let listen = config.gossip.listen;
-    let is_chosen = settings.has("gossip.listen") && !settings.is_operators("gossip.listen");
-    if is_chosen && is_foreign(listen.ip()) {
-        let any = if listen.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        settings.set("gossip.listen", SocketAddr::new(any, listen.port()).to_string())?;
-    }
-
-    // The status page has no authentication, so the operator chooses its new address.
-    let http_ip = config.http.ip();
-    if is_foreign(http_ip) {
-        let local = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), config.http.port());
-        settings.remove("http.listen");
-        settings.set("http.listen", local.to_string())?;
+    let lead_s = backup.manifest.created.saturating_sub(gossip::unix_s());
+    if lead_s > CLOCK_TOLERANCE_S {
         notes.push(format!(
-            "this machine does not have the address {http_ip}, so it serves its metrics at {local}. For Prometheus, \
-             change `http.listen` in {DEFAULT_PATH}, and run `warren up`"
+            "by this machine's clock, the backup will be written in {}. Correct the clock before you change anything, or \
+             earlier changes may win",
+            duration(lead_s.cast_unsigned())
         ));
     }
-
-    // All hosts of today may have joined after the backup.
-    if let Some(via) = &args.via {
-        let via = Via::read(via, None)?;
-        let seeds = via.addresses.iter().map(ToString::to_string).chain(via.name());
-        settings.set("gossip.seeds", seeds.collect::<toml_edit::Array>())?;
-    }
-
-    for key in ADDRESS_KEYS {
-        // What `warren up` has chosen for `gossip.listen` was adapted above.
-        if settings.has(key) && (key != "gossip.listen" || !is_chosen) {
-            notes.push(format!(
-                "check that `{key}` in {DEFAULT_PATH} fits this machine, and run `warren up` if you change it"
-            ));
-        }
-    }
-    Ok(settings)
+    notes
 }
 
-/// Whether this machine cannot listen at an address.
-fn is_foreign(address: IpAddr) -> bool {
-    !address.is_unspecified() && !address.is_loopback() && netplumb::netlink::underlay_mtu(address).is_err()
+/// Fails if the backup's host still answers at its address. The agent finds one that has moved, or is a remote host.
+fn check_original_is_off(backup: &Backup, config: &Config) -> Result<(), Error> {
+    let Some(address) = backup.former_address() else { return Ok(()) };
+    let identity = backup.identity()?;
+    if block_on(async { timeout(ORIGINAL_TIMEOUT, is_namesake_at(&identity, address)).await })? != Ok(true) {
+        return Ok(());
+    }
+
+    // Docker repeats the image's command without anybody asking.
+    if image::is_inside() {
+        create_directory(&config.state_dir).and_then(|()| restored::refuse(&config.state_dir)).map_err(
+            |error| Error::failed(format!("cannot write to {}: {error}", config.state_dir.display())),
+        )?;
+    }
+    Err(Error::unavailable(format!("{} is running at {address}, so nothing was restored", identity.host)).hint(
+        "to replace that machine, switch it off for good, and run this again; to test a backup, run `warren backup --check FILE`",
+    ))
 }
 
 /// Fails if the restore would replace the state of a host, or a key.
 fn check_no_host(backup: &Backup, config: &Config) -> Result<(), Error> {
     let present = config_or_defaults()?;
     let has_run = [&present, config].iter().any(|config| config.state_dir.join("generation").exists());
-    if is_agent_running(&present) || (has_run && !PendingStep::restore(&config.state_dir).is_due()) {
+    let is_unfinished =
+        PendingStep::restore(&config.state_dir).is_due() || restored::is_refused(&config.state_dir);
+    if is_agent_running(&present) || (has_run && !is_unfinished) {
         return Err(Error::conflict("this machine is a host already, so nothing was restored").hint(
             "to keep its state, run `warren up` without --restore; to replace it, run `warren down` first",
         ));
@@ -196,15 +130,9 @@ fn check_no_host(backup: &Backup, config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Names the guests and forwards that return, and withdraws all tokens: nobody can tell who has seen one since.
-fn review_access(backup: &mut Backup, notes: &mut Vec<String>) -> Result<(), Error> {
-    let mut items = HostItems::default();
-    for (file, field) in items.fields() {
-        if let Some(bytes) = backup.files.get(&in_state(file.name)) {
-            field.decode(bytes).map_err(|_| damaged(format!("{} cannot be read", file.name)))?;
-        }
-    }
-
+/// Names what returns, and withdraws all tokens: nobody can tell who has seen one since.
+fn review_items(backup: &mut Backup, notes: &mut Vec<String>) -> Result<(), Error> {
+    let mut items = backup.items()?;
     let now = gossip::unix_s();
     let mut withdrawn = 0;
     for (key, invitation) in items.invitations.clone().all() {
@@ -213,8 +141,10 @@ fn review_access(backup: &mut Backup, notes: &mut Vec<String>) -> Result<(), Err
             withdrawn += usize::from(now <= invitation.expires);
         }
     }
-    let invitations = serde_json::to_vec(&items.invitations).expect("plain fields are serializable");
-    backup.files.insert(in_state(ItemFile::INVITATIONS.name), invitations);
+    replace(backup, ItemFile::INVITATIONS, &items.invitations);
+
+    addresses::forget_reached(&mut items.paths, backup.former_address(), notes);
+    replace(backup, ItemFile::PATHS, &items.paths);
 
     if withdrawn > 0 {
         notes.push(format!(
@@ -222,10 +152,21 @@ fn review_access(backup: &mut Backup, notes: &mut Vec<String>) -> Result<(), Err
             count(withdrawn, "invitation")
         ));
     }
-    for what in access::describe(&items, &backup.manifest.region, now.cast_unsigned()) {
+    for what in backup.access()? {
         notes.push(format!("the backup has {what}"));
     }
+    if items.draining {
+        notes.push(
+            "the host was drained, so it accepts no containers until `warren drain --host --off`".to_owned(),
+        );
+    }
     Ok(())
+}
+
+fn replace(backup: &mut Backup, file: ItemFile, item: &impl Serialize) {
+    backup
+        .files
+        .insert(in_state(file.name), serde_json::to_vec(item).expect("plain fields are serializable"));
 }
 
 fn write_configuration(settings: &ConfigDocument, notes: &mut Vec<String>) -> io::Result<()> {
@@ -244,6 +185,11 @@ fn write_configuration(settings: &ConfigDocument, notes: &mut Vec<String>) -> io
 /// The host's certificate comes last by its name, so no agent starts on half of the state.
 fn write_state(backup: &Backup, config: &Config) -> io::Result<()> {
     forget_region(&config.state_dir)?;
+    // An earlier attempt may have used another backup.
+    gone(fs::remove_file(config.state_dir.join("draining")))?;
+    gone(fs::remove_file(&config.tls.cert))?;
+    restored::begin(&config.state_dir)?;
+
     for (name, bytes) in &backup.files {
         if let Some(path) = destination(name, config) {
             create_directory(&path.with_file_name(""))?;
