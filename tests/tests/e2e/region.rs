@@ -10,6 +10,7 @@ mod lines;
 mod months;
 mod moves;
 mod remote_joins;
+mod restores;
 mod revocation;
 mod setups;
 mod tcp;

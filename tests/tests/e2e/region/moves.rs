@@ -12,7 +12,7 @@ use super::setups::{machines, plug, prints, talk};
 use super::web::Web;
 
 /// Puts a machine at 172.31.0.5, behind 1:1 NAT with this public address. Returns the router and the inner segment.
-fn in_cloud(lab: &Lab, internet: &Switch, machine: &Machine, public: &str) -> (Netns, Switch) {
+pub(super) fn in_cloud(lab: &Lab, internet: &Switch, machine: &Machine, public: &str) -> (Netns, Switch) {
     let vpc = Switch::new(lab, public, 1500);
     plug(machine, (&vpc, "eth0"), &["172.31.0.5/24"], Some("172.31.0.1"));
     (

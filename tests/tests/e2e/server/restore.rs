@@ -130,6 +130,7 @@ impl Office {
 
     fn back_up(&self) -> Vec<u8> {
         follow_section(&self.a, GUIDE, "Back up");
+        follow_section(&self.a, GUIDE, "Check a backup");
         fs::read(self.a.file(BACKUP)).unwrap()
     }
 }
