@@ -84,3 +84,36 @@ impl NetworkChange {
         Ok(record)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use gossip::id::{HostId, NetworkId};
+    use gossip::record::{COUNTER_MAX, Keeper, Record, VALUE_BYTES_MAX};
+
+    use super::*;
+
+    #[test]
+    fn the_longest_record_fits_although_its_counters_are_times() {
+        let domains = (0..10).map(|number| format!("{}{number}.lan", "d".repeat(42)).parse().unwrap());
+        let change = NetworkChange {
+            forward: Some(true),
+            requests: Some(true),
+            balance: Some(true),
+            internal: Some(true),
+            add_domains: domains.collect(),
+            ifname_prefix: Some("p".repeat(12).parse().unwrap()),
+            ..NetworkChange::default()
+        };
+        let mut record =
+            NetworkRecord::new(COUNTER_MAX - 1, (1 << 24) - 1, "192.168.252.128/25".parse().unwrap());
+        record.name = Some("n".repeat(63).parse().unwrap());
+        record.ipv6 = true;
+        record.created = Some(false);
+        record.keeper = Some(Keeper::Creator("host".parse::<HostId>().unwrap().node_id()));
+
+        let mut record = change.apply_names(record, COUNTER_MAX / 4).unwrap();
+        change.confirm(&mut record, COUNTER_MAX / 4);
+        let bytes = Record::Network(NetworkId::random(), record).encode().len();
+        assert!(bytes <= VALUE_BYTES_MAX, "{bytes}");
+    }
+}
