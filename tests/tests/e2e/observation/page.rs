@@ -76,10 +76,10 @@ fn findings_on_the_page_name_no_target_and_no_invitation() {
 fn assert_page_hides(host: &Host, shown: &str, secrets: &[&str]) {
     let page = host.get("/").unwrap().body;
     let content = page.split("main>").nth(1).unwrap();
-    assert!(content.contains(shown), "{content}");
     for secret in secrets {
         assert!(!content.contains(secret), "{secret}: {content}");
     }
+    assert!(content.contains(shown), "{content}");
 }
 
 /// Connects twice a second, and sends `kilobytes` kB on each connection.

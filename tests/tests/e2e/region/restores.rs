@@ -26,7 +26,17 @@ fn pair(lab: &Lab) -> [Machine; 2] {
     let a = machine(lab, "host-a", 1);
     let b = machine(lab, "host-b", 2);
     b.warren(&format!("up {}", a.warren("up --region lab").token())).ok();
+    wait_until_ready(&a, 2);
     [a, b]
+}
+
+/// Waits until a host has the records of this many live hosts. It changes no authority before that.
+#[track_caller]
+fn wait_until_ready(host: &Machine, hosts: usize) {
+    eventually(seconds(20), "the host has all records", || {
+        let status = host.warren("status -o json").json();
+        want(status["ready"] == true && status["hosts"]["alive"] == hosts, status)
+    });
 }
 
 #[track_caller]
@@ -61,7 +71,7 @@ fn lists(observer: &Machine, host: &str, liveness: &str, address: &str) {
     });
 }
 
-/// Stops a host's agent and engine, as a machine that is switched off does.
+/// Stops a host's agent, as the shutdown of its machine does.
 #[track_caller]
 fn switch_off(host: &Machine) {
     host.run("systemctl stop warren.socket warren").ok();

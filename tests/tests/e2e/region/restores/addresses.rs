@@ -20,8 +20,8 @@ fn two_hosts_meet_after_both_are_restored_at_new_addresses() {
     a.warren(RESTORE).refused(7, &["no other host answers"]);
     let advice = b.warren(RESTORE).refused(7, &["no other host answers"]).stderr.clone();
 
-    follow(&b, &advice, "new addresses", "192.0.2.77").refused(7, &["no host of region lab answers"]);
-    follow(&b, &advice, "new addresses", "192.0.2.8").ok();
+    follow(&b, &advice, "has moved", "192.0.2.77").refused(7, &["no host of region lab answers"]);
+    follow(&b, &advice, "has moved", "192.0.2.8").ok();
     talk(&a, &b);
     lists(&a, "host-b", "alive", "192.0.2.9:");
     assert_eq!(b.warren("up --via 192.0.2.8 -o json").json()["changed"], false);

@@ -6,7 +6,7 @@ use tests::machines::machine::Machine;
 use tests::{Lab, eventually, seconds, want};
 
 use super::super::setups::{prints, talk};
-use super::{FILE, RESTORE, back_up, follow, lists, machine, pair, spare, switch_off};
+use super::{FILE, RESTORE, back_up, follow, lists, machine, pair, spare, switch_off, wait_until_ready};
 
 #[test]
 fn a_network_that_was_closed_after_a_restore_stays_closed() {
@@ -69,6 +69,7 @@ fn a_restored_issuer_learns_who_was_added_and_revoked() {
     let backup = back_up(&a);
     let c = machine(&lab, "host-c", 3);
     c.warren(&format!("up {}", a.warren("invite").token())).ok();
+    wait_until_ready(&a, 3);
     a.warren("region issuer add host-c").ok();
     a.warren("region revoke host-b").ok();
     drop(a);
@@ -119,6 +120,7 @@ fn a_backup_from_the_middle_of_a_rotation_has_the_new_key() {
     assert_ne!(a.warren("region rotate --wait 3").code, 0);
     let backup = back_up(&a);
     b.warren("up").ok();
+    wait_until_ready(&a, 2);
     a.warren("region rotate").ok();
     drop(a);
 
@@ -126,6 +128,7 @@ fn a_backup_from_the_middle_of_a_rotation_has_the_new_key() {
     a.warren(RESTORE).ok();
     let c = machine(&lab, "host-c", 3);
     c.warren(&format!("up {}", a.warren("invite").token())).ok();
+    wait_until_ready(&a, 3);
     a.warren("region rotate").ok();
     talk(&b, &c);
 }
@@ -168,6 +171,7 @@ fn every_kind_of_host_returns_with_an_expired_certificate() {
     b.run(SHORT_LIVES).ok();
     b.warren(&format!("up {}", a.warren("up --region lab").token())).ok();
     c.warren(&format!("up {}", a.warren("invite").token())).ok();
+    wait_until_ready(a, 3);
     a.warren("region issuer add host-b").ok();
     eventually(seconds(30), "host-b has issued its own certificate", || {
         want(b.run("grep -c BEGIN /var/lib/warren/host.pem").stdout == "2\n", ())
