@@ -149,6 +149,6 @@ fn gvisor_is_a_full_member_with_the_hosts_network_stack() {
 
     let _servers = [80, 81].map(|port| scene.sender.echo(port));
     scene.docker("exec box nc -w 9 sender 80 -e busybox true");
-    scene.docker.run(&["exec", "box", "nc", "-w", "9", "sender", "81"]).refused(1, &["refused"]);
+    scene.docker.run(&["exec", "box", "nc", "-w", "9", "10.9.0.10", "81"]).refused(1, &["refused"]);
     assert!(findings(&scene.hosts[0]).iter().all(|finding| finding.code != "container-cut-off"));
 }
