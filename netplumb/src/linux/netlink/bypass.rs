@@ -55,7 +55,7 @@ impl PacketReaders {
     /// This test is stricter, because a container may run a virtual switch or an intrusion detector on an interface of its own.
     fn have_taken_any(&self) -> bool {
         let mut readers = self.sockets.iter().filter(|socket| !self.addressed.contains(&socket.interface));
-        readers.any(|socket| socket.has_fanout && !socket.has_ring)
+        readers.any(|socket| socket.has_fanout && socket.has_vnet_header && !socket.reads_blocks)
     }
 }
 
@@ -66,7 +66,9 @@ mod tests {
     const WG0: u32 = 2;
     const ETH0: u32 = 3;
     const PLAIN: PacketSocket =
-        PacketSocket { interface: WG0, has_vnet_header: false, has_fanout: false, has_ring: false };
+        PacketSocket { interface: WG0, has_vnet_header: false, has_fanout: false, reads_blocks: false };
+    const GVISOR_ON_ETH0: PacketSocket =
+        PacketSocket { interface: ETH0, has_vnet_header: true, has_fanout: true, ..PLAIN };
 
     fn is_bypassed(socket: PacketSocket, addressed: &[u32]) -> bool {
         let addressed = addressed.iter().copied().collect();
@@ -77,17 +79,16 @@ mod tests {
     fn gvisor_is_recognised_at_each_step_of_its_start() {
         assert!(is_bypassed(PLAIN, &[ETH0]), "with --gso=false");
         assert!(is_bypassed(PacketSocket { has_vnet_header: true, ..PLAIN }, &[WG0, ETH0]));
-        assert!(is_bypassed(PacketSocket { interface: ETH0, has_fanout: true, ..PLAIN }, &[WG0]));
+        assert!(is_bypassed(GVISOR_ON_ETH0, &[WG0]));
     }
 
     #[test]
     fn sniffers_and_virtual_switches_are_left_alone() {
-        let switch =
-            PacketSocket { interface: ETH0, has_vnet_header: true, has_fanout: true, has_ring: true };
-
         assert!(!is_bypassed(PLAIN, &[WG0]));
-        assert!(!is_bypassed(PacketSocket { has_fanout: true, has_ring: true, ..PLAIN }, &[WG0]));
-        assert!(!is_bypassed(PacketSocket { interface: ETH0, ..PLAIN }, &[WG0]));
-        assert!(!is_bypassed(switch, &[WG0]));
+        assert!(!is_bypassed(PacketSocket { has_fanout: true, ..PLAIN }, &[WG0]));
+        assert!(!is_bypassed(PacketSocket { has_vnet_header: false, ..GVISOR_ON_ETH0 }, &[WG0]));
+        assert!(!is_bypassed(PacketSocket { has_fanout: false, ..GVISOR_ON_ETH0 }, &[WG0]));
+        assert!(!is_bypassed(PacketSocket { reads_blocks: true, ..GVISOR_ON_ETH0 }, &[WG0]));
+        assert!(!is_bypassed(GVISOR_ON_ETH0, &[WG0, ETH0]));
     }
 }

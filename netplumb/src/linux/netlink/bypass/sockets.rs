@@ -15,15 +15,16 @@ const DUMP_BYTES_MAX: usize = 1 << 20;
 /// The lengths of `struct packet_diag_req` and `struct packet_diag_msg`.
 const REQUEST_BYTES: usize = 20;
 const REPLY_BYTES: usize = 16;
-/// PACKET_SHOW_INFO, _RING_CFG, _FANOUT and _FILTER.
-const SHOWN: u32 = 0x01 | 0x04 | 0x08 | 0x20;
+/// PACKET_SHOW_INFO, _FANOUT and _FILTER.
+const SHOWN: u32 = 0x01 | 0x08 | 0x20;
 const PACKET_DIAG_INFO: u16 = 0;
-const PACKET_DIAG_RX_RING: u16 = 2;
 const PACKET_DIAG_FANOUT: u16 = 4;
 const PACKET_DIAG_FILTER: u16 = 7;
-/// The offset of the flags in `struct packet_diag_info`.
+/// Offsets in `struct packet_diag_info`.
+const PDI_VERSION: usize = 4;
 const PDI_FLAGS: usize = 20;
 const PDI_VNETHDR: u32 = 0x8;
+const TPACKET_V3: u32 = 2;
 
 /// A raw packet socket that receives all protocols of one interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +35,8 @@ pub(super) struct PacketSocket {
     pub(super) has_vnet_header: bool,
     /// Whether it may share the packets with other sockets.
     pub(super) has_fanout: bool,
-    /// Whether it receives into shared memory.
-    pub(super) has_ring: bool,
+    /// Whether it receives whole blocks of packets, as programs for bulk traffic do (TPACKET_V3).
+    pub(super) reads_blocks: bool,
 }
 
 /// The sockets of the calling thread's namespace that have no filter. tcpdump and DHCP clients have one.
@@ -66,7 +67,7 @@ fn parse_line(line: &str) -> Option<PacketSocket> {
         return None;
     };
     let interface = interface.parse::<i32>().ok()?.cast_unsigned();
-    let socket = PacketSocket { interface, has_vnet_header: false, has_fanout: false, has_ring: false };
+    let socket = PacketSocket { interface, has_vnet_header: false, has_fanout: false, reads_blocks: false };
 
     reads_one_interface(kind.parse().ok()?, u16::from_str_radix(protocol, 16).ok()?, interface)
         .then_some(socket)
@@ -79,6 +80,7 @@ fn parse_reply(reply: &[u8]) -> Option<PacketSocket> {
 
     let info = nested(attributes, &[PACKET_DIAG_INFO])?;
     let interface = u32::from_ne_bytes(*info.first_chunk()?);
+    let version = u32::from_ne_bytes(*info.get(PDI_VERSION..)?.first_chunk()?);
     let flags = u32::from_ne_bytes(*info.get(PDI_FLAGS..)?.first_chunk()?);
     let has_filter = nested(attributes, &[PACKET_DIAG_FILTER]).is_some_and(|filter| !filter.is_empty());
     if has_filter || !reads_one_interface(kind, protocol, interface) {
@@ -89,7 +91,7 @@ fn parse_reply(reply: &[u8]) -> Option<PacketSocket> {
         interface,
         has_vnet_header: flags & PDI_VNETHDR != 0,
         has_fanout: nested(attributes, &[PACKET_DIAG_FANOUT]).is_some(),
-        has_ring: nested(attributes, &[PACKET_DIAG_RX_RING]).is_some(),
+        reads_blocks: version == TPACKET_V3,
     })
 }
 
