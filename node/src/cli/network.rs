@@ -9,7 +9,7 @@ use node_api::client::Client;
 use node_api::{
     ChangedRules, NetworkCheck, NetworkClaims, NetworkDetail, NetworkRequest, NetworkRow, NetworkSettings,
 };
-use node_state::error::{Error, ErrorKind};
+use node_state::error::Error;
 use node_state::host::allocation;
 use node_state::host::policy::RuleMode;
 use node_state::text::some_names;
@@ -197,11 +197,9 @@ pub fn run(client: &Client, args: &NetworkArgs, out: &Output) -> Result<ExitCode
 
 fn remove(client: &Client, network: &IdOrName<NetworkId>, out: &Output) -> Result<(), Error> {
     client.delete(&path(network))?;
-    let keepers = match client.get::<NetworkDetail>(&path(network)) {
-        Ok(detail) => detail.unreached_keepers,
-        Err(error) if error.kind == ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error),
-    };
+    // The removal has succeeded, whatever becomes of this request.
+    let remaining = client.get::<NetworkDetail>(&path(network));
+    let keepers = remaining.map(|detail| detail.unreached_keepers).unwrap_or_default();
 
     let mut removed = serde_json::json!({ "removed": network });
     let mut text = format!("removed {network}");

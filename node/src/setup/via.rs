@@ -12,7 +12,7 @@ use node_api::client::{Client, block_on};
 use node_features::certificates;
 use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
-use node_state::error::Error;
+use node_state::error::{Error, ErrorKind};
 use node_state::text::allow_udp;
 
 use super::choices::Choices;
@@ -125,7 +125,8 @@ fn add_seed(via: &Via, settings: &mut ConfigDocument) -> Result<bool, Error> {
     if block_on(displacement::needed_seeds(&config, &identity, asked))? != Some(Vec::new()) {
         return Ok(false);
     }
-    settings.set("gossip.seeds", seeds)?;
+    // Without the seed, the host stays cut off, which is what this exit code says.
+    settings.set("gossip.seeds", seeds).map_err(|error| Error { kind: ErrorKind::Unavailable, ..error })?;
     Ok(true)
 }
 

@@ -8,28 +8,36 @@ use std::path::{Path, PathBuf};
 use node_runtimes::disconnections;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
+use node_state::host::model::HostItems;
 
 use crate::setup::files::InstalledFiles;
 use crate::setup::init::units::UNITS;
 use crate::setup::program;
 
 /// The state directory's files, whether or not they exist now. It may also hold backups, as the volume of warren's image does.
-const STATE_ENDINGS: [&str; 5] = ["json", "key", "pem", "new", "damaged"];
+const STATE_ENDINGS: [&str; 4] = ["key", "pem", "new", "damaged"];
 const STATE_PREFIXES: [&str; 2] = ["pending-", "restore-"];
-const STATE_NAMES: [&str; 13] = [
+const STATE_NAMES: [&str; 20] = [
     "displaced",
     "docker",
     "draining",
+    "events.json",
+    "firewall.json",
     "format",
     "generation",
     "installed",
+    "last-start.json",
     "limited-machines",
     "lock",
     "members",
     "networks",
+    "published.json",
     "reached-address",
     "reused-ca-key",
     "starts",
+    "statements-copy.json",
+    "statements.json",
+    "view.json",
 ];
 /// What a package or `make install` puts in place, besides the binary and the units.
 const PACKAGED: [&str; 3] =
@@ -99,6 +107,7 @@ fn own_files(config: &Config) -> Vec<PathBuf> {
 fn is_state_name(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     STATE_NAMES.contains(&&*name)
+        || HostItems::default().fields().iter().any(|(item, _)| item.name == name)
         || STATE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || STATE_ENDINGS.iter().any(|ending| file.extension().is_some_and(|own| own == *ending))
 }

@@ -38,7 +38,7 @@ fn a_new_address_gets_past_the_seeds_of_an_operator() {
     a.warren(RESTORE).refused(7, &["no other host answers"]);
 
     b.warren(RESTORE).refused(7, &["no other host answers"]);
-    b.warren("up --via 192.0.2.8").refused(6, &["gossip.seeds", "or remove that line"]);
+    b.warren("up --via 192.0.2.8").refused(7, &["gossip.seeds", "or remove that line"]);
     b.run("sed -i /^seeds/d /etc/warren/agent.toml").ok();
     b.warren("up --via 192.0.2.8").ok();
     drop(b);

@@ -58,6 +58,7 @@ fn a_backup_replaces_none_of_warrens_own_files() {
     a.warren(&format!("backup --check {FILE}")).ok();
     for _ in 0..2 {
         a.warren("backup /var/lib/warren/daily.backup").ok();
+        a.warren("backup /var/lib/warren/daily.json").ok();
     }
 }
 
