@@ -84,6 +84,8 @@ pub(super) async fn keep_saved(
         budget.spend(view.hosts.values().map(estimated_bytes).sum(), now);
         if let Err(error) = store.set_known_hosts(&handle.host, view).await {
             tracing::warn!("failed to save the other hosts' records, will retry: {error}");
+            // No host is known to be saved, so the next look finds a difference.
+            saved.clear();
         }
         drop(turn);
         sleep_until(now + INTERVAL_PER_HOST * saved.len() as u32).await;
