@@ -1,7 +1,7 @@
 //! Docker's driver, and the tasks that only a host with a driver needs.
 
 use std::convert::Infallible;
-use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::time::Duration;
 
 use node_agent::FindingSlot;
@@ -11,6 +11,8 @@ use node_runtimes::internal::RouteCheck;
 use node_runtimes::watch;
 use node_state::finding::Finding;
 use tokio::task::JoinSet;
+
+use super::service::Inherited;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -26,12 +28,8 @@ pub(super) struct DockerDriver {
 }
 
 impl DockerDriver {
-    /// Starts the driver if it is configured, on the `inherited` socket if there is one.
-    pub(super) fn start(
-        api: &ApiState,
-        route_check: RouteCheck,
-        inherited: Option<UnixListener>,
-    ) -> DockerDriver {
+    /// Starts the driver if it is configured, on an inherited socket if there is one.
+    pub(super) fn start(api: &ApiState, route_check: RouteCheck, inherited: &mut Inherited) -> DockerDriver {
         let mut driver = DockerDriver {
             api: api.clone(),
             route_check,
@@ -40,15 +38,19 @@ impl DockerDriver {
             should_retry: false,
             tasks: JoinSet::new(),
         };
-        driver.try_start(inherited);
+        if let Some(path) = &api.config.docker.plugin {
+            driver.note_start(Plugin::serve(api.clone(), inherited.listener(path), path), path);
+        }
         driver
     }
 
     /// Repeats a failed start until it succeeds.
     pub(super) async fn retry(&mut self) -> Infallible {
-        while self.should_retry {
+        while self.should_retry
+            && let Some(path) = self.api.config.docker.plugin.clone()
+        {
             tokio::time::sleep(RETRY_INTERVAL).await;
-            self.try_start(None);
+            self.note_start(Plugin::serve(self.api.clone(), None, &path), &path);
         }
         std::future::pending().await
     }
@@ -60,11 +62,9 @@ impl DockerDriver {
         Some(plugin)
     }
 
-    fn try_start(&mut self, inherited: Option<UnixListener>) {
-        let config = self.api.config.clone();
-        let Some(path) = &config.docker.plugin else { return };
-
-        match Plugin::serve(self.api.clone(), inherited, path) {
+    fn note_start(&mut self, started: anyhow::Result<Plugin>, path: &Path) {
+        let config = &self.api.config;
+        match started {
             Ok(plugin) => {
                 self.plugin = Some(plugin);
                 self.should_retry = false;

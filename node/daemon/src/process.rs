@@ -153,8 +153,7 @@ async fn serve(
         wireguard,
     };
     let route_check = RouteCheck::start(&api.agent.findings);
-    let plugin_socket = config.docker.plugin.as_deref().and_then(|path| inherited.listener(path));
-    let mut docker = DockerDriver::start(&api, route_check.clone(), plugin_socket);
+    let mut docker = DockerDriver::start(&api, route_check.clone(), &mut inherited);
     let mut tasks = start_integrations(&api, &route_check);
     tasks.spawn(agent.guests.clone().run());
     tasks.spawn(follow_networks);
