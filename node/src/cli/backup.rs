@@ -63,6 +63,7 @@ pub fn run(client: &Client, args: &BackupArgs, out: &Output) -> Result<ExitCode,
     }
 
     let backup = Backup::take(&config)?;
+    destination::check_keeps_ca_key(&target, &backup)?;
     let written = backup.encode().and_then(|bytes| match is_piped {
         true => write_to_stdout(&bytes),
         false => write_whole(&args.file, &bytes, 0o600, true),
@@ -95,7 +96,7 @@ fn check_destination(file: &Path, is_piped: bool) -> Result<(), Error> {
     }
     // The new file would take the place of a device or a link, such as /dev/stdout.
     if !is_piped && fs::symlink_metadata(file).is_ok_and(|there| !there.is_file()) {
-        return Err(Error::invalid(format!("{} is a directory, a link or a device", file.display()))
+        return Err(Error::invalid(format!("{} is a directory, a link, a pipe or a device", file.display()))
             .hint("give the name of a file, or `-` for standard output"));
     }
     Ok(())

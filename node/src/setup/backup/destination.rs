@@ -10,6 +10,7 @@ use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
 use node_state::host::model::HostItems;
 
+use super::{Backup, reading};
 use crate::setup::files::InstalledFiles;
 use crate::setup::init::units::UNITS;
 use crate::setup::program;
@@ -58,6 +59,24 @@ pub fn check(file: &Path, config: &Config) -> Result<(), Error> {
     Err(Error::invalid(format!("{} {what}, and the backup would replace it", file.display())).hint(
         "nothing was changed; name the new file, as in `warren backup /root/warren.backup`. It gets all keys",
     ))
+}
+
+/// Fails if `backup` would replace another host's backup with the CA's key, and lacks that key itself.
+pub fn check_keeps_ca_key(file: &Path, backup: &Backup) -> Result<(), Error> {
+    if backup.manifest.has_ca_key || !start_of(file).starts_with(&ZSTD_MAGIC) {
+        return Ok(());
+    }
+    let Ok(Backup { manifest, .. }) = reading::read(file) else { return Ok(()) };
+    if !manifest.has_ca_key || manifest.host == backup.manifest.host {
+        return Ok(());
+    }
+
+    let message = format!(
+        "{} is the backup of {}, with the region's key, which this host lacks",
+        file.display(),
+        manifest.host
+    );
+    Err(Error::invalid(message).hint("nothing was changed; give each host's backup a name of its own"))
 }
 
 fn is_own(file: &Path, config: &Config) -> bool {

@@ -64,8 +64,15 @@ fn open(file: &Path) -> Result<impl BufRead, Error> {
         Box::new(File::open(file).map_err(|error| unreadable(&name, error))?)
     };
     let mut input = BufReader::new(source);
-    if input.fill_buf().map_err(|error| unreadable(&name, error))?.is_empty() {
+    let start = input.fill_buf().map_err(|error| unreadable(&name, error))?;
+    if start.is_empty() {
         return Err(unreadable(&name, "it is empty"));
+    }
+    if start.starts_with(b"-----BEGIN PRIVATE KEY") {
+        return Err(unreadable(&name, "it is a key").hint(
+            "nothing was changed; give the file that `warren backup` has written. Without one, read \"The first host is lost\" \
+             in the manual",
+        ));
     }
     Ok(input)
 }
@@ -77,7 +84,7 @@ fn unreadable(name: &str, reason: impl std::fmt::Display) -> Error {
 
 pub(super) fn damaged(reason: impl std::fmt::Display) -> Error {
     Error::invalid(format!("the file is damaged, or does not come from `warren backup`: {reason}"))
-        .hint("nothing was changed; copy it again, decrypt it, or use an earlier backup")
+        .hint("nothing was changed; copy it again, undo any encryption or compression of your own, or use an earlier backup")
 }
 
 impl Backup {

@@ -5,7 +5,7 @@ use std::fs;
 use tests::Lab;
 use tests::machines::machine::{Machine, WARREN};
 
-use super::{FILE, RESTORE, back_up, follow, machine, spare};
+use super::{FILE, RESTORE, back_up, follow, machine, pair, spare};
 
 fn lone_host(lab: &Lab) -> Machine {
     let host = machine(lab, "host-a", 1);
@@ -60,6 +60,21 @@ fn a_backup_replaces_none_of_warrens_own_files() {
         a.warren("backup /var/lib/warren/daily.backup").ok();
         a.warren("backup /var/lib/warren/daily.json").ok();
     }
+}
+
+#[test]
+fn another_hosts_backup_keeps_the_regions_key() {
+    let lab = Lab::new("other-file");
+    let [a, b] = &pair(&lab);
+    let with_key = back_up(a);
+    fs::write(b.file(FILE), &with_key).unwrap();
+
+    b.warren(&format!("backup {FILE}")).refused(2, &["the backup of host-a", "a name of its own"]);
+    assert_eq!(fs::read(b.file(FILE)).unwrap(), with_key);
+    for _ in 0..2 {
+        b.warren("backup /root/host-b.backup").ok();
+    }
+    a.warren("backup --check /var/lib/warren/ca.key").refused(2, &["it is a key", "The first host is lost"]);
 }
 
 /// Changes the files of [`FILE`] with a command, and packs them again as `/root/edited`.
