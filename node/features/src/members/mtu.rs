@@ -1,6 +1,7 @@
 //! Warns of an MTU at which QUIC cannot start between containers. Nothing else would show that, because TCP adapts.
 
 use gossip::liveness::Liveness;
+use netplumb::state::IPV6_MTU_MIN;
 use node_agent::AgentState;
 use node_state::finding::Finding;
 use node_state::host::projection::QUIC_MTU_MIN;
@@ -22,7 +23,10 @@ pub(super) fn finding(state: &AgentState) -> Option<Finding> {
         "QUIC and HTTP/3 cannot start between containers, because their MTU is {}, and QUIC needs {QUIC_MTU_MIN}",
         state.mtu
     );
-    let fix =
-        format!("raise the MTU of the underlay to {needed} or more on {}, or use TCP", some_names(&narrow));
+    let for_ipv6 = needed + IPV6_MTU_MIN - QUIC_MTU_MIN;
+    let fix = format!(
+        "raise the MTU of the underlay to {needed} or more on {}, or use TCP. IPv6 in containers needs {for_ipv6}",
+        some_names(&narrow)
+    );
     Some(Finding::warning("mtu-small", narrow.first()?, what, fix))
 }

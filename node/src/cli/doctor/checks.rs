@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use gossip::record::UNDERLAY_MTUS;
 use gossip::trust::certificate::Validity;
 use netplumb::state::{fabric_mtu, wg_mtu};
 use node_api::{HostDiagnosis, RemoteHost, Status};
@@ -127,6 +128,12 @@ pub fn certificate(identity: Result<(&str, &Validity), &str>, now: i64) -> Check
 /// Checks this host's underlay address and its MTU.
 pub fn underlay(found: Result<(IpAddr, u32), Error>) -> CheckResult {
     match found {
+        Ok((address, mtu)) if mtu < *UNDERLAY_MTUS.start() => {
+            let detail = format!("{address}, MTU {mtu}: below the minimum of {}", UNDERLAY_MTUS.start());
+            let hint =
+                format!("raise the MTU, to {UNDERLAY_MTU_IPV6} or more for QUIC and IPv6 in containers");
+            checked("underlay", Health::Failed, detail).hint(hint)
+        }
         Ok((address, mtu)) if wg_mtu(fabric_mtu(mtu, address.is_ipv6())) < QUIC_MTU_MIN => {
             let needed = mtu + QUIC_MTU_MIN - wg_mtu(fabric_mtu(mtu, address.is_ipv6()));
             let detail = format!("{address}, MTU {mtu}: too small for IPv6 in containers, and for QUIC");

@@ -117,8 +117,12 @@ fn an_mtu_that_is_too_small_for_quic_is_reported() {
 
     wait_for_finding(&hosts[0], ("mtu-small", "to 1338 or more on b"), seconds(10));
     assert!(client.ask_udp(member.address, PORT, INITIAL_BYTES).is_err());
-    let doctor = doctor(&hosts[1], &[]).stdout;
-    assert!(doctor.contains("1338 for QUIC"), "{doctor}");
+    let checks = doctor(&hosts[1], &[]).stdout;
+    assert!(checks.contains("1338 for QUIC"), "{checks}");
+
+    hosts[1].netns().run("ip link set eth0 mtu 1200");
+    let below = doctor(&hosts[1], &[]);
+    assert!(below.code == 7 && below.stdout.contains("below the minimum of 1280"), "{below:?}");
 
     lab.underlay().run("ip link set p2 mtu 1500");
     hosts[1].netns().run("ip link set eth0 mtu 1337");
