@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::net::UdpSocket;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use tests::checks::findings::{findings, wait_for_finding, wait_for_no_finding};
 use tests::programs::docker::{Docker, image_of};
 use tests::wait::{paced, pause};
@@ -17,8 +17,19 @@ use crate::tables::shop::{self, prints, warren};
 const RECEIVER: &str = "/bin/datagrams";
 const ALLOWED: &str = "9998";
 const DENIED: &str = "9999";
-/// The runtimes, with their options for runsc.
-const RUNTIMES: [[&str; 2]; 3] = [["sandbox", ""], ["no-gso", "--gso=false"], ["passing", "--network=host"]];
+
+/// The guide's runtime, and two of gVisor's default mode.
+fn docker_settings() -> Value {
+    let guide = include_str!("../../../../docs/guides/docker.md").split_once("## gVisor").unwrap().1;
+    let block = guide.split("```").nth(1).unwrap().strip_prefix("json").unwrap();
+    let mut settings: Value = serde_json::from_str(block).unwrap();
+
+    settings["runtimes"]["sandbox"] = json!({ "path": "/usr/bin/runsc" });
+    settings["runtimes"]["no-gso"] = json!({ "path": "/usr/bin/runsc", "runtimeArgs": ["--gso=false"] });
+    settings["iptables"] = json!(false);
+    settings["storage-driver"] = json!("vfs");
+    settings
+}
 
 struct Scene {
     sender: Container,
@@ -33,14 +44,9 @@ impl Scene {
         let lab = Lab::new("gvisor");
         let hosts = ["a", "b"].map(|name| lab.host(name));
 
-        let mut options = vec!["--iptables=false".to_owned(), "--storage-driver=vfs".to_owned()];
-        for [name, flags] in RUNTIMES {
-            let script = lab.dir().join(name);
-            fs::write(&script, format!("#!/bin/sh\nexec runsc {flags} \"$@\"\n")).unwrap();
-            fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-            options.push(format!("--add-runtime={name}={}", script.display()));
-        }
-        let docker = Docker::start_with(&hosts[0], &Vec::from_iter(options.iter().map(String::as_str)));
+        let settings = lab.dir().join("daemon.json");
+        fs::write(&settings, docker_settings().to_string()).unwrap();
+        let docker = Docker::start_with(&hosts[0], &["--config-file", settings.to_str().unwrap()]);
         let image = image_of(lab.dir(), &[RECEIVER], |_| Ok(()));
         docker.run(&["import", "--change", "ENV PATH=/bin", image.to_str().unwrap(), "receiver"]).ok();
 
@@ -144,7 +150,7 @@ fn no_denied_datagram_reaches_gvisor() {
 fn gvisor_is_a_full_member_with_the_hosts_network_stack() {
     let scene = Scene::start();
     warren(&scene.hosts[0], "network update shop --balance on").ok();
-    let received = scene.run_under_fire("passing", "10.9.0.30", || scene.wait_for_line(ALLOWED));
+    let received = scene.run_under_fire("runsc-host", "10.9.0.30", || scene.wait_for_line(ALLOWED));
     assert_eq!(received, format!("listening\n{ALLOWED}\n"));
 
     let _servers = [80, 81].map(|port| scene.sender.echo(port));
