@@ -31,6 +31,9 @@ use crate::model::state::InterfaceRef;
 /// the first to the last of these.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_LAST: Duration = Duration::from_millis(256);
+/// The most checks of one member in a [`PERIOD`], in case its container changes addresses in a loop.
+const CHECKS_MAX: u32 = 40;
+const PERIOD: Duration = Duration::from_secs(1);
 
 /// The interfaces of this host's members, and the thread that watches them. The thread ends when this is dropped.
 pub(in crate::linux::netlink) struct BypassWatch {
@@ -45,6 +48,8 @@ struct WatchedInterface {
     interface: InterfaceRef,
     nsid: i32,
     next_check: Option<NextCheck>,
+    period_end: Instant,
+    checks_in_period: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -75,8 +80,7 @@ impl BypassWatch {
 
         match netns_id(&interface.netns.path, host) {
             Ok(nsid) => {
-                let watched = WatchedInterface { interface: interface.clone(), nsid, next_check: None };
-                self.members.lock().insert(member.to_owned(), watched);
+                self.members.lock().insert(member.to_owned(), WatchedInterface::new(interface.clone(), nsid));
             }
             // The container has ended, or the next observation tries again.
             Err(error) => tracing::debug!(member, %error, "cannot watch a container's addresses"),
@@ -110,8 +114,37 @@ impl Drop for BypassWatch {
 }
 
 impl WatchedInterface {
+    fn new(interface: InterfaceRef, nsid: i32) -> WatchedInterface {
+        WatchedInterface {
+            interface,
+            nsid,
+            next_check: None,
+            period_end: Instant::now(),
+            checks_in_period: 0,
+        }
+    }
+
     fn suspect(&mut self) {
         self.next_check = Some(NextCheck { at: Instant::now(), pause: PAUSE_FIRST });
+    }
+
+    /// Whether to check it now. Schedules the next check.
+    fn take_turn(&mut self, now: Instant) -> bool {
+        let Some(check) = self.next_check.take_if(|check| check.at <= now) else { return false };
+        if self.period_end <= now {
+            self.period_end = now + PERIOD;
+            self.checks_in_period = 0;
+        }
+        if self.checks_in_period == CHECKS_MAX {
+            self.next_check = Some(NextCheck { at: self.period_end, ..check });
+            return false;
+        }
+
+        self.checks_in_period += 1;
+        if check.pause <= PAUSE_LAST {
+            self.next_check = Some(NextCheck { at: now + check.pause, pause: 2 * check.pause });
+        }
+        true
     }
 }
 
@@ -153,16 +186,14 @@ fn note_removals(socket: &Socket, members: &Mutex<WatchedMembers>) {
     }
 }
 
-/// The interfaces to check now, by member. Schedules their next checks.
+/// The interfaces to check now, by member.
 fn take_due(members: &mut WatchedMembers) -> BTreeMap<String, InterfaceRef> {
     let now = Instant::now();
     let mut due = BTreeMap::new();
     for (member, watched) in members {
-        let Some(check) = watched.next_check.take_if(|check| check.at <= now) else { continue };
-        if check.pause <= PAUSE_LAST {
-            watched.next_check = Some(NextCheck { at: now + check.pause, pause: 2 * check.pause });
+        if watched.take_turn(now) {
+            due.insert(member.clone(), watched.interface.clone());
         }
-        due.insert(member.clone(), watched.interface.clone());
     }
     due
 }
@@ -205,4 +236,36 @@ fn is_bypassed(ifname: &str) -> io::Result<bool> {
     let mut rtnl = Rtnl::open()?;
     let readers = PacketReaders::find(&mut rtnl)?;
     Ok(readers.bypass_kernel(rtnl.index(ifname).ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::state::NetnsRef;
+
+    /// The milliseconds at which an interface is checked, if it loses an address in each of the first `busy_ms`.
+    async fn checks(busy_ms: u32) -> Vec<u32> {
+        let netns = NetnsRef { path: "/run/netns/c".into(), cookie: 1 };
+        let mut watched = WatchedInterface::new(InterfaceRef { netns, ifname: "wg0".to_owned() }, 0);
+
+        let mut times = Vec::new();
+        for ms in 0..3000 {
+            if ms < busy_ms {
+                watched.suspect();
+            }
+            if watched.take_turn(Instant::now()) {
+                times.push(ms);
+            }
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+        times
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn checks_start_at_once_and_a_flood_of_removals_only_postpones_them() {
+        assert_eq!(checks(1).await, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511]);
+
+        let flooded = checks(900).await;
+        assert_eq!(flooded.iter().position(|ms| *ms == 1000), Some(CHECKS_MAX as usize));
+    }
 }
