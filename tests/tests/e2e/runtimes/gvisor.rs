@@ -1,7 +1,9 @@
 //! Docker with a real gVisor, in a network that enforces rules. A member sends to the sandbox's address all the time.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -17,13 +19,26 @@ use crate::tables::shop::{self, prints, warren};
 const RECEIVER: &str = "/bin/datagrams";
 const ALLOWED: &str = "9998";
 const DENIED: &str = "9999";
+/// A runtime that takes the interface only when the tunnel is up, which is the worst order. runsc is often faster.
+const PATIENT: &str = "patient";
+const PATIENT_SCRIPT: &str = r#"#!/bin/sh
+case " $* " in
+  *" start "*) timeout 120 sh -c "until rm $0.go 2>/dev/null; do sleep 0.2; done" ;;
+esac
+exec /usr/bin/runsc "$@"
+"#;
 
-/// The guide's runtime, and two of gVisor's default mode.
-fn docker_settings() -> Value {
+/// The guide's runtime, and three of gVisor's default mode.
+fn docker_settings(directory: &Path) -> Value {
     let guide = include_str!("../../../../docs/guides/docker.md").split_once("## gVisor").unwrap().1;
     let block = guide.split("```").nth(1).unwrap().strip_prefix("json").unwrap();
     let mut settings: Value = serde_json::from_str(block).unwrap();
 
+    let script = directory.join(PATIENT);
+    fs::write(&script, PATIENT_SCRIPT).unwrap();
+    fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
+
+    settings["runtimes"][PATIENT] = json!({ "path": script });
     settings["runtimes"]["sandbox"] = json!({ "path": "/usr/bin/runsc" });
     settings["runtimes"]["no-gso"] = json!({ "path": "/usr/bin/runsc", "runtimeArgs": ["--gso=false"] });
     settings["iptables"] = json!(false);
@@ -35,7 +50,7 @@ struct Scene {
     sender: Container,
     docker: Docker,
     hosts: [Host; 2],
-    _lab: Lab,
+    lab: Lab,
 }
 
 impl Scene {
@@ -45,7 +60,7 @@ impl Scene {
         let hosts = ["a", "b"].map(|name| lab.host(name));
 
         let settings = lab.dir().join("daemon.json");
-        fs::write(&settings, docker_settings().to_string()).unwrap();
+        fs::write(&settings, docker_settings(lab.dir()).to_string()).unwrap();
         let docker = Docker::start_with(&hosts[0], &["--config-file", settings.to_str().unwrap()]);
         let image = image_of(lab.dir(), &[RECEIVER], |_| Ok(()));
         docker.run(&["import", "--change", "ENV PATH=/bin", image.to_str().unwrap(), "receiver"]).ok();
@@ -61,7 +76,7 @@ impl Scene {
 
         let sender = hosts[1].container("sender");
         sender.attach("shop", "sender", &["--address", "10.9.0.10"]).ok();
-        Scene { sender, docker, hosts, _lab: lab }
+        Scene { sender, docker, hosts, lab }
     }
 
     fn docker(&self, line: &str) -> Outcome {
@@ -85,17 +100,30 @@ impl Scene {
                 });
             });
             let _stop = StopOnDrop(&is_sending);
+            if runtime == PATIENT {
+                scope.spawn(|| self.start_sandbox_after_handshake(address));
+            }
 
             let options = format!("--runtime {runtime} --network shop --ip {address} -l warren.app=box");
             self.docker(&format!("run -d --name box {options} receiver {RECEIVER} {DENIED} {ALLOWED}"));
             self.wait_for_line("listening");
-            // The time in which nothing may arrive.
-            pause(seconds(3));
+            // The time in which nothing may arrive. WireGuard repeats a lost handshake after 5 s.
+            pause(seconds(12));
             let received = self.docker("logs box").stdout;
             assert!(!received.contains(DENIED), "a denied datagram has reached {runtime}: {received}");
             check();
         });
         self.docker("logs box").stdout
+    }
+
+    fn start_sandbox_after_handshake(&self, address: &str) {
+        eventually(seconds(30), "the sender has a tunnel to the container", || {
+            let peers = self.sender.netns().run("wg show wg0 dump");
+            let peer = peers.lines().find(|line| line.contains(&format!("{address}/32")));
+            let handshake = peer.and_then(|line| line.split('\t').nth(4));
+            want(handshake.is_some_and(|time| time != "0"), peers.clone())
+        });
+        fs::write(self.lab.dir().join(PATIENT).with_extension("go"), "").unwrap();
     }
 
     fn wait_for_line(&self, line: &str) {
@@ -132,7 +160,7 @@ impl Drop for StopOnDrop<'_> {
 fn no_denied_datagram_reaches_gvisor() {
     let scene = Scene::start();
 
-    for (number, runtime) in ["sandbox", "no-gso", "sandbox", "sandbox"].into_iter().enumerate() {
+    for (number, runtime) in [PATIENT, "sandbox", "no-gso", PATIENT].into_iter().enumerate() {
         let received = scene.run_under_fire(runtime, &format!("10.9.0.2{number}"), || scene.check_cut_off());
         assert_eq!(received, "listening\n", "{runtime}");
         scene.remove_box();
