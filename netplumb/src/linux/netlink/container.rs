@@ -289,12 +289,14 @@ fn observe_objects(
     let (unreachable, through): (Vec<_>, Vec<_>) = routes.partition(|route| route.unreachable);
     container.unreachable = unreachable.into_iter().map(|route| route.destination).collect();
     let link = rtnl.link(&interface.ifname)?;
+    // Before the readers, so that an address is not restored if one of them has taken it.
+    let addresses = rtnl.addresses()?;
     container.bypasses_kernel =
         PacketReaders::find(rtnl)?.bypass_kernel(link.as_ref().map(|link| link.index));
     let Some(link) = link else { return Ok(container) };
     container.interface = wireguard.observe(member, &link)?;
     let Some(observed) = &mut container.interface else { return Ok(container) };
-    let addresses = rtnl.addresses()?.into_iter().filter(|(index, _)| *index == link.index);
+    let addresses = addresses.into_iter().filter(|(index, _)| *index == link.index);
     observed.addresses = addresses.map(|(_, address)| address).collect();
     container.routes = through
         .into_iter()

@@ -37,8 +37,10 @@ impl Host {
     ) -> Result<BTreeMap<String, ObservedMember>, Error> {
         let mut members = BTreeMap::new();
         for (id, owned_member) in owned_members {
+            // In this order, a cut by the bypass watch is never seen without its cause, and so is not undone.
+            let binding = self.observe_binding(id)?;
             let container = self.observe_container(id, owned_member)?;
-            members.insert(id.clone(), ObservedMember { binding: self.observe_binding(id)?, container });
+            members.insert(id.clone(), ObservedMember { binding, container });
         }
         Ok(members)
     }
