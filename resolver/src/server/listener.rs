@@ -17,6 +17,8 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct Listener {
     tasks: [JoinHandle<()>; 2],
+    /// Tells the tasks to read no further queries.
+    stop: watch::Sender<()>,
     /// This channel closes after the last socket is closed.
     open: mpsc::Receiver<Infallible>,
 }
@@ -58,11 +60,19 @@ impl Listener {
         let (sender, open) = mpsc::channel(1);
         let tcp_listener = TrackedSocket::new(TcpListener::from_std(sockets.tcp)?, sender);
         let udp_socket = tcp_listener.track(UdpSocket::from_std(sockets.udp)?);
+        let stop = watch::Sender::new(());
         let tasks = [
-            tokio::spawn(udp::serve(Arc::new(udp_socket), handler.clone())),
-            tokio::spawn(tcp::accept(tcp_listener, handler, limits)),
+            tokio::spawn(udp::serve(Arc::new(udp_socket), handler.clone(), stop.subscribe())),
+            tokio::spawn(tcp::serve(tcp_listener, handler, limits, stop.subscribe())),
         ];
-        Ok(Listener { tasks, open })
+        Ok(Listener { tasks, stop, open })
+    }
+
+    /// Leaves further datagrams and connections to another process that has the sockets. The result waits until the
+    /// queries that were read are answered, and the connections have ended.
+    pub fn finish(mut self) -> impl Future<Output = ()> {
+        self.stop.send_replace(());
+        async move { while self.open.recv().await.is_some() {} }
     }
 
     /// Closes all sockets, including accepted connections, and waits until they are closed. Until then, they keep the

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -25,10 +26,30 @@ const WRITE_BYTES: usize = 16 * 1024;
 /// Initial size of the receive buffer: room for a few queries.
 const READ_BYTES: usize = 512;
 
-/// Accepts connections. Never returns.
-pub(super) async fn accept(listener: TrackedSocket<TcpListener>, handler: QueryHandler, limits: Limits) {
-    let started = Instant::now();
+/// Serves the connections that arrive before `stop` changes.
+pub(super) async fn serve(
+    listener: TrackedSocket<TcpListener>,
+    handler: QueryHandler,
+    limits: Limits,
+    mut stop: watch::Receiver<()>,
+) {
     let mut tasks = JoinSet::new();
+    tokio::select! {
+        biased;
+        _ = stop.changed() => {}
+        () = accept(listener, handler, limits, &mut tasks) => {}
+    }
+    while tasks.join_next().await.is_some() {}
+}
+
+/// Accepts connections. Never returns.
+async fn accept(
+    listener: TrackedSocket<TcpListener>,
+    handler: QueryHandler,
+    limits: Limits,
+    tasks: &mut JoinSet<()>,
+) {
+    let started = Instant::now();
     let mut connections: Vec<Connection> = Vec::new();
     loop {
         let stream = match listener.accept().await {
@@ -48,7 +69,7 @@ pub(super) async fn accept(listener: TrackedSocket<TcpListener>, handler: QueryH
         let Some(permit) = limits.connections.take(&handler.current_tenant()) else { continue };
         let activity = Activity { started, last_ms: Arc::default() };
         activity.mark();
-        let task = tasks.spawn(serve(stream, handler.clone(), activity.clone(), permit));
+        let task = tasks.spawn(serve_connection(stream, handler.clone(), activity.clone(), permit));
         connections.push(Connection { task, activity });
     }
 }
@@ -83,7 +104,7 @@ fn evict(connections: &mut Vec<Connection>) {
 }
 
 /// Answers the queries of one connection until it is closed, fails or is idle for too long.
-async fn serve(
+async fn serve_connection(
     stream: TrackedSocket<TcpStream>,
     handler: QueryHandler,
     activity: Activity,

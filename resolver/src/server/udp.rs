@@ -15,6 +15,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Maximum datagrams per batch. Other tasks run between batches.
@@ -25,13 +26,30 @@ thread_local! {
     static BUFFERS: RefCell<BatchBuffers> = RefCell::new(BatchBuffers::new());
 }
 
-/// Answers the datagrams of a socket. Never returns.
-pub(super) async fn serve(socket: Arc<TrackedSocket<UdpSocket>>, mut handler: QueryHandler) {
+/// Answers the datagrams of a socket that arrive before `stop` changes.
+pub(super) async fn serve(
+    socket: Arc<TrackedSocket<UdpSocket>>,
+    handler: QueryHandler,
+    mut stop: watch::Receiver<()>,
+) {
     let mut forwarded = JoinSet::new();
+    tokio::select! {
+        biased;
+        _ = stop.changed() => {}
+        () = answer_all(socket, handler, &mut forwarded) => {}
+    }
+    while forwarded.join_next().await.is_some() {}
+}
+
+async fn answer_all(
+    socket: Arc<TrackedSocket<UdpSocket>>,
+    mut handler: QueryHandler,
+    forwarded: &mut JoinSet<()>,
+) {
     while socket.readable().await.is_ok() {
         handler.wait_for_rate_limit().await;
         while forwarded.try_join_next().is_some() {}
-        match answer_batch(&socket, &mut handler, &mut forwarded) {
+        match answer_batch(&socket, &mut handler, forwarded) {
             Ok(BATCH) => tokio::task::yield_now().await,
             Ok(_) => {}
             Err(error) => {
