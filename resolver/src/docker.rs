@@ -2,18 +2,16 @@
 //! and relays all other queries to Docker.
 
 mod cached;
+mod subnets;
 
 use self::cached::Cached;
-use crate::forwarder::Forwarder;
+use crate::forwarder::{Forwarder, QueryOrigin, SpareSockets};
 use crate::message::question::Question;
 use crate::message::{CLASS_IN, Transport, rtype};
-use crate::netns;
 use crate::slots::Tenant;
 use hickory_server::proto::op::Message;
 use hickory_server::proto::rr::RData;
 use ipnet::Ipv4Net;
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::net::if_::InterfaceFlags;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io;
@@ -21,6 +19,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -38,7 +37,6 @@ const OWN_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 /// Docker's resolver in one container. Keeps the container's namespace alive.
 #[derive(Debug)]
 pub struct DockerResolver {
-    netns: Arc<OwnedFd>,
     pub(crate) forwarder: Forwarder,
     networks: Cached<Arc<OtherNetworks>>,
 }
@@ -77,9 +75,22 @@ impl DockerResolver {
 
     /// The resolver in the namespace `netns`. Relayed queries count towards the limit of the `host`'s forwarder.
     pub fn new(netns: OwnedFd, host: &Forwarder) -> DockerResolver {
-        let (netns, server) = (Arc::new(netns), SocketAddr::from((Self::ADDRESS, 53)));
-        let forwarder = host.in_container(Arc::clone(&netns), Self::RELAY_SOURCE, server);
-        DockerResolver { netns, forwarder, networks: Cached::default() }
+        DockerResolver::at(QueryOrigin::Container(Arc::new(netns), Some(Self::RELAY_SOURCE)), host)
+    }
+
+    /// The same, through the container's spare sockets.
+    ///
+    /// # Errors
+    /// See [`SpareSockets::adopt`].
+    pub fn through(descriptors: &[OwnedFd], host: &Forwarder) -> io::Result<DockerResolver> {
+        let sockets = SpareSockets::adopt(descriptors, Some(Self::RELAY_SOURCE))?;
+        Ok(DockerResolver::at(QueryOrigin::Spare(Arc::new(sockets)), host))
+    }
+
+    fn at(origin: QueryOrigin, host: &Forwarder) -> DockerResolver {
+        let server = SocketAddr::from((Self::ADDRESS, 53));
+        let forwarder = host.in_container(origin, watch::channel(vec![server]).1);
+        DockerResolver { forwarder, networks: Cached::default() }
     }
 
     /// The result of [`has_name`](Self::has_name), if it is known without waiting.
@@ -128,31 +139,26 @@ impl DockerResolver {
 
     /// Reads the networks again. Returns `last`, with its cached names, if they have not changed.
     async fn networks_after(&self, last: Arc<OtherNetworks>) -> Arc<OtherNetworks> {
-        let (netns, known) = (Arc::clone(&self.netns), Arc::clone(&last));
+        let forwarder = self.forwarder.clone();
+        let known = Arc::clone(&last);
         let read =
-            spawn_blocking(move || read_networks(&netns, known)).await.map_err(io::Error::from).flatten();
+            spawn_blocking(move || read_networks(&forwarder, known)).await.map_err(io::Error::from).flatten();
         read.inspect_err(|error| tracing::debug!(%error, "failed to read a container's addresses"))
             .unwrap_or(last)
     }
 }
 
-fn read_networks(netns: &OwnedFd, last: Arc<OtherNetworks>) -> io::Result<Arc<OtherNetworks>> {
-    // Filtering on IFF_BROADCAST excludes `lo` and WireGuard interfaces.
-    let all =
-        netns::enter(netns.as_fd(), || subnets(|link| link.flags.contains(InterfaceFlags::IFF_BROADCAST)))?;
+fn read_networks(forwarder: &Forwarder, last: Arc<OtherNetworks>) -> io::Result<Arc<OtherNetworks>> {
+    let mut in_container = subnets::read(forwarder.origin.any_socket()?.as_fd())?;
+    in_container.retain(|found| found.has_broadcast);
+    let all = Vec::from_iter(in_container.iter().map(|found| found.subnet));
     if all == last.all {
         return Ok(last);
     }
-    let nameless = subnets(|link| NAMELESS_BRIDGES.contains(&link.interface_name.as_str()))?;
-    let with_names = all.iter().filter(|subnet| !nameless.contains(subnet)).copied().collect();
-    Ok(Arc::new(OtherNetworks { all, with_names, names: Mutex::default() }))
-}
 
-/// The subnets of the interfaces that match `is_wanted`, in the calling thread's namespace.
-fn subnets(is_wanted: impl Fn(&InterfaceAddress) -> bool) -> io::Result<Vec<Ipv4Net>> {
-    let subnet = |link: InterfaceAddress| {
-        let (address, mask) = (link.address?.as_sockaddr_in()?.ip(), link.netmask?.as_sockaddr_in()?.ip());
-        Some(Ipv4Net::with_netmask(address, mask).ok()?.trunc())
-    };
-    Ok(getifaddrs()?.filter(is_wanted).filter_map(subnet).collect())
+    let mut nameless = subnets::read(forwarder.host_origin.any_socket()?.as_fd())?;
+    nameless.retain(|found| NAMELESS_BRIDGES.contains(&found.interface.as_str()));
+    let mut with_names = all.clone();
+    with_names.retain(|subnet| nameless.iter().all(|bridge| bridge.subnet != *subnet));
+    Ok(Arc::new(OtherNetworks { all, with_names, names: Mutex::default() }))
 }

@@ -5,11 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use hickory_server::proto::op::{Message, ResponseCode};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::message::name::Suffix;
 use crate::message::question::Question;
-use crate::upstreams::{CHECK_INTERVAL, system_upstreams, version};
+use crate::upstreams::{CHECK_INTERVAL, ServerList, system_upstreams, version};
 
 const HOSTS_FILE: &str = "/etc/hosts";
 /// The name servers behind systemd-resolved.
@@ -19,17 +20,17 @@ const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
 /// The host's names that have a loopback address, and the servers that know their real ones.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HostNames {
     names: Vec<Suffix>,
-    servers: Vec<SocketAddr>,
+    servers: ServerList,
 }
 
 impl HostNames {
     /// The servers to ask again, if `reply` seems to come from the hosts file.
     pub(crate) fn servers_after(&self, reply: &[u8]) -> Option<Vec<SocketAddr>> {
         let question = Question::parse_first(reply)?;
-        if self.servers.is_empty() || self.names.iter().all(|name| name.wire() != question.name.wire()) {
+        if self.servers.0.is_empty() || self.names.iter().all(|name| name.wire() != question.name.wire()) {
             return None;
         }
 
@@ -39,7 +40,7 @@ impl HostNames {
             .answers
             .iter()
             .all(|record| record.data.ip_addr().is_some_and(|address| address.is_loopback()));
-        (is_local && message.metadata.response_code == ResponseCode::NoError).then(|| self.servers.clone())
+        (is_local && message.metadata.response_code == ResponseCode::NoError).then(|| self.servers.0.clone())
     }
 }
 
@@ -53,7 +54,7 @@ pub async fn watch_host_names(current: watch::Sender<HostNames>) {
             let names = own_names(&read(HOSTS_FILE), read(HOST_NAME_FILE).trim());
             let servers = system_upstreams(Path::new(RESOLVED_FILE)).unwrap_or_default();
             tracing::debug!(names = names.len(), ?servers, "read the host's own names");
-            current.send_replace(HostNames { names, servers });
+            current.send_replace(HostNames { names, servers: ServerList(servers) });
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

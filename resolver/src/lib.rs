@@ -34,14 +34,14 @@ pub use answer::{DropReason, Outcome, answer};
 pub use counters::{Counters, Histogram, MetricLabel};
 pub use docker::DockerResolver;
 pub use failed_lookups::FailedLookups;
-pub use forwarder::Forwarder;
+pub use forwarder::{Forwarder, HostServers, SpareSockets};
 pub use host_names::{HostNames, watch_host_names};
 pub use message::Transport;
 pub use namespace::{IN_NAMESPACE, in_namespace};
 pub use scope::{Scope, ScopeZones};
 pub use server::{Limits, Listener, ListenerContext, Sockets, is_panic_contained};
 pub use stable::StableZone;
-pub use upstreams::{system_upstreams, watch_upstreams};
+pub use upstreams::{ServerList, system_upstreams, watch_upstreams};
 pub use zone::{
     MutableZone, NamedAddresses, Preference, PublishedPort, TxtRecord, Zone, ZoneError, ZoneMember,
 };

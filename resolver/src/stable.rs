@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::message::name::{push_label, split_last};
 use crate::zone::project_prefix;
 
@@ -10,7 +12,7 @@ use crate::zone::project_prefix;
 const ANY: &[u8] = b"\x03any";
 
 /// The stable addresses of one network. Names without one resolve to containers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StableZone(BTreeMap<Vec<u8>, Ipv4Addr>);
 
 impl StableZone {

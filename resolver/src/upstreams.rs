@@ -1,7 +1,8 @@
 //! Reads the host's name servers from resolv.conf.
 
+use serde::{Deserialize, Serialize};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
@@ -9,6 +10,25 @@ use tokio::sync::watch;
 const DNS_PORT: u16 = 53;
 /// Interval between checks of the file.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Name servers in their order. They are encoded as text, because serde's binary form lacks a link-local address's interface.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(into = "Vec<String>", try_from = "Vec<String>")]
+pub struct ServerList(pub Vec<SocketAddr>);
+
+impl From<ServerList> for Vec<String> {
+    fn from(servers: ServerList) -> Vec<String> {
+        servers.0.iter().map(ToString::to_string).collect()
+    }
+}
+
+impl TryFrom<Vec<String>> for ServerList {
+    type Error = AddrParseError;
+
+    fn try_from(servers: Vec<String>) -> Result<ServerList, AddrParseError> {
+        Ok(ServerList(servers.iter().map(|server| server.parse()).collect::<Result<_, _>>()?))
+    }
+}
 
 /// Returns the name servers in `resolv_conf` in order (resolv.conf(5)). Skips our own addresses (127.240.0.0/16):
 /// queries sent there would loop.

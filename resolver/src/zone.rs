@@ -15,12 +15,13 @@ pub use self::srv::PublishedPort;
 use self::srv::SrvRecordSet;
 use crate::message::name::{self, Labels, NAME_BYTES_MAX, Suffix};
 use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 /// A member of the network, with everything that its names and records need.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZoneMember {
     /// The app, `ap-<uuid>`.
     pub app: String,
@@ -51,7 +52,7 @@ pub struct ZoneMember {
 }
 
 /// How likely a call to a member is to succeed, from the least likely.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Preference {
     /// No packets reach its host.
     Blocked,

@@ -66,7 +66,7 @@ fn members() -> Vec<ZoneMember> {
 }
 
 fn port(service: &str, protocol: &'static str, number: u16) -> PublishedPort {
-    PublishedPort { service: service.into(), protocol, number }
+    PublishedPort { service: service.into(), protocol: protocol.into(), number }
 }
 
 fn scope(members: &[ZoneMember]) -> Scope {

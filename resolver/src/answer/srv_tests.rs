@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 fn publishing(mut member: ZoneMember, ports: &[(&str, &'static str, u16)]) -> ZoneMember {
     let port = |(service, protocol, number): &(&str, &'static str, u16)| PublishedPort {
         service: (*service).into(),
-        protocol,
+        protocol: (*protocol).into(),
         number: *number,
     };
     member.ports = ports.iter().map(port).collect();

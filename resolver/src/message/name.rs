@@ -87,7 +87,7 @@ impl QuestionName {
 }
 
 /// The common suffix of a zone's names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Suffix {
     wire: Box<[u8]>,
     labels: usize,

@@ -2,6 +2,7 @@
 
 use crate::message::{QUESTION_NAME, RECORD_HEADER_BYTES, push_record, rtype};
 use rand::{Rng, RngExt};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -93,7 +94,7 @@ impl RecordSet {
 
 /// The content of a TXT record: character strings (RFC 1035 §3.3.14) of at most 255 bytes; longer strings are
 /// truncated. Copies share the bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxtRecord(Arc<[u8]>);
 
 impl<T: AsRef<str>> FromIterator<T> for TxtRecord {

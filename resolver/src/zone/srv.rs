@@ -2,15 +2,17 @@
 
 use crate::message::{QUESTION_NAME, RECORD_HEADER_BYTES, push_record, rtype};
 use rand::{Rng, RngExt};
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::net::Ipv4Addr;
 
 /// A port a container publishes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// The service, such as `http`. Prefixed with an underscore, it forms the first label of the SRV record's name.
     pub service: String,
     /// `tcp` or `udp`. Prefixed with an underscore, it forms the second label.
-    pub protocol: &'static str,
+    pub protocol: Cow<'static, str>,
     /// The port number.
     pub number: u16,
 }

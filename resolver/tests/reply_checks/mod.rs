@@ -75,7 +75,7 @@ fn zone(members: u16) -> Arc<Zone> {
         ordinal: (!n.is_multiple_of(5)).then_some(u32::from(n)),
         address: Ipv4Addr::from(0x0af0_0000 + u32::from(n)),
         address6: n.is_multiple_of(2).then(|| Ipv6Addr::from(u128::from(n))),
-        ports: vec![PublishedPort { service: "http".into(), protocol: "tcp", number: 80 }],
+        ports: vec![PublishedPort { service: "http".into(), protocol: "tcp".into(), number: 80 }],
         txt: [format!("member={n}")].into_iter().collect(),
         suspect: n.is_multiple_of(7),
     };

@@ -23,7 +23,7 @@ pub use self::network::{
 pub use self::reach::HostReach;
 pub use self::readiness::{ListedFlags, Readiness};
 pub use self::stable_name::StableName;
-pub use self::zone::{fingerprint, has_numbered_name, serial, zone_member};
+pub use self::zone::{fingerprint, has_numbered_name, host_of_member, serial, zone_member};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};

@@ -17,7 +17,7 @@ fn member() -> impl Strategy<Value = ZoneMember> {
         let address = Ipv4Addr::new(10, 240, 0, last);
         let port = |(service, number): (usize, u16)| PublishedPort {
             service: ["http", "metrics"][service].into(),
-            protocol: "tcp",
+            protocol: "tcp".into(),
             number,
         };
         ZoneMember {
@@ -78,7 +78,7 @@ fn replacing_a_member_keeps_its_interned_labels() {
         ordinal: Some(1),
         address: Ipv4Addr::new(10, 240, 0, 1),
         address6: None,
-        ports: vec![PublishedPort { service: "http".into(), protocol: "tcp", number: 80 }; 2],
+        ports: vec![PublishedPort { service: "http".into(), protocol: "tcp".into(), number: 80 }; 2],
         txt: TxtRecord::default(),
         suspect,
     };

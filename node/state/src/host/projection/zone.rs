@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
 use gossip::View;
-use gossip::id::{AppId, NetworkId};
+use gossip::id::{AppId, HostId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
 use resolver::{Preference, TxtRecord, ZoneMember};
@@ -40,7 +40,7 @@ pub fn zone_member(
 
     let ports = record.ports().map(|port| resolver::PublishedPort {
         service: port.service(),
-        protocol: port.protocol.as_str(),
+        protocol: port.protocol.as_str().into(),
         number: port.number.get(),
     });
     // Skip an alias that equals the member's own app name: the process type decides whether that name resolves to the
@@ -101,6 +101,12 @@ fn txt_record(key: &MemberKey, record: &MemberRecord) -> TxtRecord {
         .collect()
 }
 
+/// A member's host, from its TXT record.
+pub fn host_of_member(member: &ZoneMember) -> Option<HostId> {
+    let name = member.txt.iter().find_map(|text| text.strip_prefix(b"host="))?;
+    str::from_utf8(name).ok()?.parse().ok()
+}
+
 /// The SOA serial of a zone, from the sum of its members' fingerprints. All hosts compute the same serial, in whatever
 /// order the members were added.
 pub fn serial(prints: u64) -> u32 {
@@ -122,7 +128,7 @@ pub fn fingerprint(member: &ZoneMember) -> u64 {
     for port in &member.ports {
         hash.update((port.service.len() as u64).to_le_bytes());
         hash.update(&port.service);
-        hash.update(port.protocol);
+        hash.update(port.protocol.as_bytes());
         hash.update(port.number.to_le_bytes());
     }
     u64::from_be_bytes(hash.finalize().into())
