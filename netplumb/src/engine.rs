@@ -25,6 +25,7 @@ pub(crate) mod packets;
 pub mod privileges;
 mod protocol;
 mod server;
+mod stored_fds;
 #[cfg(test)]
 mod tests;
 mod thread;
@@ -49,6 +50,7 @@ pub(crate) use self::packets::segments::SEGMENTS_MAX;
 pub use self::protocol::PeerConfig;
 use self::protocol::{OLDEST_VERSION, VERSION};
 pub use self::server::EngineServer;
+pub use self::stored_fds::{STAND_IN_PREFIX, SharedFds, StoredFds};
 use self::thread::EngineThread;
 use self::tun::Tun;
 pub use self::tun::{Framing, netns_of, open_tun};

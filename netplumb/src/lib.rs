@@ -12,7 +12,7 @@ pub mod kernel;
 pub mod limits;
 mod linux;
 mod model;
-mod netns_owner;
+pub mod netns_owner;
 pub mod plan;
 pub mod reconciler;
 #[cfg(feature = "testing")]

@@ -12,7 +12,7 @@ use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 /// Opens the owner of the namespace at `path`. None unless the path is `/proc/<pid>/ns/net` or a mount point.
-pub(crate) fn open(path: &Path) -> Option<OwnedFd> {
+pub fn open(path: &Path) -> Option<OwnedFd> {
     if let Some(rest) = path.to_str()?.strip_prefix("/proc/") {
         let pid = Pid::from_raw(rest.strip_suffix("/ns/net")?.parse().ok()?)?;
         return pidfd_open(pid, PidfdFlags::empty()).ok();
@@ -26,7 +26,7 @@ pub(crate) fn open(path: &Path) -> Option<OwnedFd> {
 }
 
 /// Whether the process has exited, or the mount point was deleted.
-pub(crate) fn is_gone(owner: &OwnedFd) -> bool {
+pub fn is_gone(owner: &OwnedFd) -> bool {
     let mut polled = [PollFd::new(owner, PollFlags::IN)];
     let has_exited =
         poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::IN);

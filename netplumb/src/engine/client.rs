@@ -28,7 +28,7 @@ use self::inventory::{InterfaceRecord, Inventory};
 use self::watchdog::{EngineWatchdog, UNRESPONSIVE_AFTER};
 use super::optional_fds::OptionalFds;
 use super::protocol::{Reply, Request};
-use super::{EngineError, Interface, InterfaceState, PeerConfig, uapi};
+use super::{EngineError, Interface, InterfaceState, PeerConfig, STAND_IN_PREFIX, uapi};
 use crate::model::state::{PrivateKey, PublicKey};
 
 /// How long a call waits for a new engine. Short, because the call may block the agent's event loop.
@@ -286,6 +286,11 @@ impl EngineClient {
         state.inventory.stored_fds.get(name).map(copies).transpose()
     }
 
+    /// Whether descriptors are stored under a name.
+    pub fn has_fds(&self, name: &str) -> bool {
+        self.shared.lock().inventory.stored_fds.contains_key(name)
+    }
+
     /// All names with stored descriptors.
     pub fn stored_names(&self) -> Vec<String> {
         self.shared.lock().inventory.stored_fds.keys().cloned().collect()
@@ -314,7 +319,12 @@ impl EngineClient {
             process: state.connection.as_ref().map(|connection| (connection.pid, connection.since.elapsed())),
             replaced: state.replaced,
             interfaces: state.inventory.interfaces.len(),
-            stored_fds: state.inventory.stored_fds.len(),
+            stored_fds: state
+                .inventory
+                .stored_fds
+                .keys()
+                .filter(|name| !name.starts_with(STAND_IN_PREFIX))
+                .count(),
             threads: state.inventory.threads.unwrap_or(1),
         }
     }

@@ -21,13 +21,13 @@ use tokio::time::Instant;
 use super::channel::{Channel, unix_socket};
 use super::optional_fds::OptionalFds;
 use super::protocol::{self, HELLO_BYTES, Reply, Request, VERSION};
-use super::{Engine, EngineError, Interface, PeerConfig, uapi};
+use super::{Engine, EngineError, Interface, PeerConfig, StoredFds, uapi};
 use crate::model::state::InterfaceConfig;
 use crate::netns_owner;
 
-/// How long to keep stored descriptors while no agent is connected. During an agent restart, DNS queries queue in these
-/// sockets. Once the sockets are closed, queries go to the container's other name servers. That must happen before
-/// musl's only retry, after 2.5 s.
+/// How long to keep stored descriptors that nothing in this process uses, while no agent is connected. During an agent
+/// restart, callers wait at these sockets. A DNS query must go to the container's other name servers before musl's only
+/// retry, after 2.5 s.
 const STORED_FDS_TTL: Duration = Duration::from_secs(2);
 /// How long an engine without interfaces waits for its first agent.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,6 +48,7 @@ pub struct EngineServer {
     socket_file: OwnedFd,
     /// Held while the engine runs.
     _lock: File,
+    stored_fds: StoredFds,
 }
 
 impl EngineServer {
@@ -93,7 +94,12 @@ impl EngineServer {
 
     fn at(path: &Path, listener: OwnedFd, lock: File) -> io::Result<EngineServer> {
         let socket_file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(EngineServer { listener, socket_file, _lock: lock })
+        Ok(EngineServer { listener, socket_file, _lock: lock, stored_fds: StoredFds::default() })
+    }
+
+    /// The descriptors that agents store, for other threads of this process.
+    pub fn stored_fds(&self) -> StoredFds {
+        self.stored_fds.clone()
     }
 
     /// Handles requests until an agent shuts the engine down. While no agent is connected, also exits if the engine
@@ -102,7 +108,7 @@ impl EngineServer {
     /// # Errors
     /// A thread could not be started, or waiting for requests failed.
     pub fn serve(self) -> Result<(), EngineError> {
-        let mut state = ServerState::new(Engine::start()?);
+        let mut state = ServerState::new(Engine::start()?, self.stored_fds());
         let mut agents: Vec<AgentConnection> = Vec::new();
         let (mut alone_since, mut ever_connected) = (Instant::now(), false);
         loop {
@@ -155,13 +161,10 @@ impl EngineServer {
 
     /// Whether the engine should keep running when no agent has been connected for the duration `alone`.
     fn should_run(&self, state: &mut ServerState, alone: Duration, ever_connected: bool) -> io::Result<bool> {
-        if alone >= STORED_FDS_TTL && !state.stored_fds.is_empty() {
-            tracing::warn!(
-                "no agent connected for {} s: closing stored DNS sockets",
-                STORED_FDS_TTL.as_secs()
-            );
+        if alone >= STORED_FDS_TTL {
             // Close them in parallel: closing a socket that owns an nft table blocks for a few milliseconds.
-            for descriptors in std::mem::take(&mut state.stored_fds).into_values() {
+            for (name, descriptors) in state.stored_fds.take_unused() {
+                tracing::debug!(name, "closing stored descriptors, because no agent is connected");
                 let _ = std::thread::Builder::new().spawn(move || drop(descriptors));
             }
         }
@@ -253,18 +256,13 @@ struct ServerState {
     engine: Engine,
     /// The optional descriptors of each interface.
     optional: BTreeMap<String, OptionalFds>,
-    stored_fds: BTreeMap<String, Vec<OwnedFd>>,
+    stored_fds: StoredFds,
     started: Instant,
 }
 
 impl ServerState {
-    fn new(engine: Engine) -> ServerState {
-        ServerState {
-            engine,
-            optional: BTreeMap::new(),
-            stored_fds: BTreeMap::new(),
-            started: Instant::now(),
-        }
+    fn new(engine: Engine, stored_fds: StoredFds) -> ServerState {
+        ServerState { engine, optional: BTreeMap::new(), stored_fds, started: Instant::now() }
     }
 
     /// Each interface's socket for `wg show`.
@@ -316,8 +314,8 @@ impl ServerState {
             Request::ReplacePeers { id, peers } => engine.replace_peers(&id, peers)?,
             Request::RemovePeers { id, peers } => engine.remove_peers(&id, peers),
             Request::Observe { id } => return Ok(Reply::InterfaceState(engine.observe(&id))),
-            Request::StoreFds { name } => drop(self.stored_fds.insert(name, descriptors)),
-            Request::RemoveFds { name } => drop(self.stored_fds.remove(&name)),
+            Request::StoreFds { name } => self.stored_fds.insert(name, descriptors),
+            Request::RemoveFds { name } => self.stored_fds.remove(&name),
             Request::SetThreads { threads } => {
                 if let Err(error) = engine.set_threads(threads.into()) {
                     tracing::warn!(threads, %error, "failed to start engine threads");
@@ -362,9 +360,9 @@ impl ServerState {
             let (id, peers) = (id.to_owned(), peers.collect());
             channel.send(&Reply::Interface { id, config, peers }, &descriptors)?;
         }
-        for (name, descriptors) in &self.stored_fds {
+        for (name, descriptors) in self.stored_fds.all() {
             let descriptors: Vec<BorrowedFd<'_>> = descriptors.iter().map(|d| d.as_fd()).collect();
-            channel.send(&Reply::StoredFds { name: name.clone() }, &descriptors)?;
+            channel.send(&Reply::StoredFds { name }, &descriptors)?;
         }
         channel.send(&Reply::InventoryEnd { uptime: self.started.elapsed() }, &[])
     }
@@ -375,12 +373,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_descriptors_expire_without_an_agent() {
+    fn unused_descriptors_expire_without_an_agent() {
         let dir = tempfile::tempdir().unwrap();
         let process = EngineServer::bind(&dir.path().join("engine.sock")).unwrap();
-        let descriptor = || vec![OwnedFd::from(tempfile::tempfile().unwrap())];
-        let stored_fds = BTreeMap::from([("dns-7".to_owned(), descriptor())]);
-        let mut state = ServerState { stored_fds, ..ServerState::new(Engine::start().unwrap()) };
+        let mut state = ServerState::new(Engine::start().unwrap(), process.stored_fds());
+        for name in ["dns-7", "dns-8"] {
+            state.stored_fds.insert(name.to_owned(), vec![OwnedFd::from(tempfile::tempfile().unwrap())]);
+        }
+
+        let used = state.stored_fds.all().remove("dns-7");
+        assert!(process.should_run(&mut state, STORED_FDS_TTL, true).unwrap());
+        assert_eq!(Vec::from_iter(state.stored_fds.all().into_keys()), ["dns-7"]);
+        drop(used);
+
         for (alone, runs) in
             [(Duration::ZERO, true), (STORED_FDS_TTL - CHECK_INTERVAL, true), (STORED_FDS_TTL, false)]
         {
