@@ -3,7 +3,7 @@
 //! These tables are not part of a member's desired state. They belong to the listener: they have to exist before the
 //! member is built, and must stop working when no listener answers.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
@@ -70,6 +70,14 @@ impl RedirectOwner {
     }
 }
 
+/// Extends the lease of a [`Bypass::Open`] through its listener's UDP socket. This needs no privileges.
+pub fn renew_as_listener(listener: &UdpSocket) {
+    if let Ok(address) = listener.local_addr() {
+        // The rule drops the datagram, so sending it always fails.
+        _ = listener.send_to(&[], address);
+    }
+}
+
 impl AsFd for RedirectOwner {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
@@ -92,7 +100,9 @@ fn installation(listener: SocketAddrV4, bypass: Bypass, mapping: PortMapping) ->
         Bypass::Open { source, lease } => {
             let requests =
                 [removal(), vec![create_owned_table(TABLE)], renewal(*listener.ip(), lease).into()];
-            (TABLE, requests.concat(), rule::leased_dns(listener, mapping, source, LEASE))
+            let mut rules = vec![rule::lease_renewal(listener, LEASE, lease)];
+            rules.extend(rule::leased_dns(listener, mapping, source, LEASE));
+            (TABLE, requests.concat(), rules)
         }
     };
     let nat = (mapping == PortMapping::Nat).then(|| (DNS_NAT, nat::chain(), nat::rules(listener)));

@@ -8,6 +8,7 @@ pub(super) mod nat;
 pub(super) mod parse;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
 
 use netlink_packet_netfilter::nftables::{
     Bitwise, ChainAttribute, ChecksumType, Cmp, DataAttribute, ExpressionAttribute, Expressions, Hook,
@@ -133,6 +134,17 @@ pub(super) fn leased_dns(
         query.splice(3..4, condition.clone());
     }
     rules
+}
+
+/// Renews the lease in `set` whenever the listener sends a datagram to itself, and drops that datagram.
+pub(super) fn lease_renewal(listener: SocketAddrV4, set: &str, lease: Duration) -> Rule {
+    let mut rule = packets(SOURCE4, *listener.ip(), UDP);
+    for offset in [SOURCE_PORT, DESTINATION_PORT] {
+        rule.push(load(TRANSPORT_HEADER, offset, 2));
+        rule.push(compare(Operator::Equal, listener.port().to_be_bytes().to_vec()));
+    }
+    rule.extend([load(NETWORK_HEADER, SOURCE4, 4), fallback::update_set_for(set, lease), verdict(NF_DROP)]);
+    rule
 }
 
 /// Like [`port_mapping`], but also drops packets for other ports of the listener's address.

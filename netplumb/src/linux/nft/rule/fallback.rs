@@ -1,10 +1,11 @@
-//! Rules that let a container list other name servers after ours, as a fallback when the agent is not running. Pure.
+//! Rules that let a container list other name servers after ours, as a fallback when neither agent nor engine answers. Pure.
 //!
 //! glibc and Go query one server after another, and move on without a timeout only if the query is refused. musl sends
 //! each query to all servers at once and takes the first reply, so the rules drop the copies sent to other servers
 //! unless our listener is closed, or has left the first attempt unanswered.
 
 use std::net::SocketAddrV4;
+use std::time::Duration;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::{
@@ -47,6 +48,7 @@ const QUOTED: u32 = 28;
 const NFTA_DYNSET_SET_NAME: u16 = 1;
 const NFTA_DYNSET_OP: u16 = 3;
 const NFTA_DYNSET_SREG_KEY: u16 = 4;
+const NFTA_DYNSET_TIMEOUT: u16 = 6;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NFT_DYNSET_OP_DELETE: u32 = 2;
 const NFT_LOOKUP_F_INV: u32 = 1;
@@ -158,19 +160,28 @@ fn key(offset: u32) -> Rule {
 
 /// Adds the key in the first register to a set, or renews its timeout.
 pub(crate) fn update_set(set: &str) -> Vec<ExpressionAttribute> {
-    change_set(set, NFT_DYNSET_OP_UPDATE)
+    change_set(set, NFT_DYNSET_OP_UPDATE, None)
+}
+
+/// Like [`update_set`], for a set that has no timeout of its own.
+pub(super) fn update_set_for(set: &str, timeout: Duration) -> Vec<ExpressionAttribute> {
+    change_set(set, NFT_DYNSET_OP_UPDATE, Some(timeout))
 }
 
 /// Removes the key in the first register from a set.
 pub(crate) fn remove_from_set(set: &str) -> Vec<ExpressionAttribute> {
-    change_set(set, NFT_DYNSET_OP_DELETE)
+    change_set(set, NFT_DYNSET_OP_DELETE, None)
 }
 
-fn change_set(set: &str, operation: u32) -> Vec<ExpressionAttribute> {
-    let attributes = vec![
+fn change_set(set: &str, operation: u32, timeout: Option<Duration>) -> Vec<ExpressionAttribute> {
+    let mut attributes = vec![
         DefaultNla::new(NFTA_DYNSET_SET_NAME, [set.as_bytes(), b"\0"].concat()),
         DefaultNla::new(NFTA_DYNSET_OP, operation.to_be_bytes().to_vec()),
         DefaultNla::new(NFTA_DYNSET_SREG_KEY, u32::from(Register::Reg1).to_be_bytes().to_vec()),
     ];
+    if let Some(timeout) = timeout {
+        let timeout_ms = timeout.as_millis() as u64;
+        attributes.push(DefaultNla::new(NFTA_DYNSET_TIMEOUT, timeout_ms.to_be_bytes().to_vec()));
+    }
     expression("dynset", Expressions::Other { expression_type: "dynset".to_owned(), attributes })
 }
