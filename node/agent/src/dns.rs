@@ -1,14 +1,22 @@
 //! The name service: a zone for each network with members on this host, and a listener for each container.
 
+mod engine_store;
 mod faults;
+mod fd_names;
 mod fd_store;
 mod findings;
+mod inherited;
 mod missing_names;
 mod name_servers;
 mod namespaces;
 mod redirect;
 mod resolv_conf;
+mod saved;
+mod saver;
+#[cfg(test)]
+mod saving_tests;
 mod stable;
+mod stand_in;
 #[cfg(test)]
 mod tests;
 mod zone_builder;
@@ -29,7 +37,9 @@ use node_state::error::{Error, ErrorKind};
 use node_state::host::allocation::{ChangedNetworks, Ledger};
 use node_state::host::model::{Entry, Journal};
 use node_state::host::projection::HiddenNames;
-use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
+use resolver::{
+    Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, ServerList, Sockets, Zone,
+};
 use tokio::runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -38,19 +48,25 @@ pub use self::faults::DnsFaults;
 use self::faults::SetupStep;
 pub use self::fd_store::FdStore;
 pub use self::findings::busy_networks;
+use self::inherited::InheritedZones;
 use self::missing_names::AskingApp;
 pub use self::missing_names::MissingNames;
 use self::name_servers::ServerOrder;
 pub use self::namespaces::NamespaceNames;
 use self::redirect::Redirect;
-use self::resolv_conf::ResolvConfs;
+use self::resolv_conf::{ResolvConfs, ResolverSettings};
 pub use self::resolv_conf::{fallbacks, remove_name_server};
+pub use self::saved::SavedNames;
+use self::saved::{SavedContainer, SavedServer};
+pub use self::saver::NameStore;
+use self::saver::{CurrentNames, NameSaver};
 pub use self::stable::{ReachableNames, StableScope};
+pub use self::stand_in::{SILENCE_MAX, stand_in};
 use self::zones::Zones;
 pub use self::zones::build_zone;
 
-/// How long queries wait for the region's records after a start. The persisted view may lack new members, and many
-/// clients do not repeat a query after NXDOMAIN.
+/// How long queries wait for the region's records after a start without saved names. The persisted view may lack new
+/// members, and many clients do not repeat a query after NXDOMAIN.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two attempts at what has failed in a container.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -91,6 +107,11 @@ pub trait DnsSockets: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Where the names are saved for the time without an agent. None if nothing would answer from them.
+    fn name_store(&self) -> Option<Arc<dyn NameStore>> {
+        None
+    }
+
     /// Closes the sockets of all namespaces that are not in `cookies`. An open socket keeps its namespace alive.
     fn retain(&self, cookies: &BTreeSet<u64>);
 }
@@ -116,6 +137,7 @@ pub struct DnsService {
     namespaces: NamespaceNames,
     reachable: ReachableNames,
     missing: MissingNames,
+    saver: Option<NameSaver>,
 
     /// The containers being served, by namespace cookie.
     containers: BTreeMap<u64, ServedContainer>,
@@ -126,7 +148,7 @@ pub struct DnsService {
     resolv_confs: ResolvConfs,
     /// Members whose interface Docker is moving into a container, each with that container's namespace cookie.
     expected: BTreeMap<MemberId, u64>,
-    /// Whether a view has arrived. Until then, containers get SERVFAIL.
+    /// Whether a view has arrived, or the previous agent has left its names. Until then, containers get SERVFAIL.
     is_synced: bool,
     /// The time until which queries wait for the region's records.
     waiting_until: Option<Instant>,
@@ -138,9 +160,59 @@ pub struct DnsService {
 struct ServedContainer {
     visible: Visible,
     has_resolv_conf: bool,
+    /// What that file says.
+    settings: Option<ResolverSettings>,
     scope: watch::Sender<Arc<Scope>>,
     // Dropped when the container leaves its last network, because an open socket keeps its namespace alive.
     _listener: Option<Listener>,
+}
+
+/// What follows from a container's resolv.conf.
+struct AdoptedFile {
+    forwarder: Forwarder,
+    settings: ResolverSettings,
+}
+
+impl ServedContainer {
+    /// The agent carries a guest's packets, so the engine need not answer it.
+    fn is_saved(&self) -> bool {
+        self.visible.guest_domains.is_none()
+    }
+
+    fn has_new_settings(&self) -> bool {
+        self.settings.as_ref().is_some_and(ResolverSettings::has_changed)
+    }
+
+    fn saved(&self, dns: &Dns) -> SavedContainer {
+        let Visible {
+            networks,
+            forward,
+            project,
+            namespace,
+            namespace_names,
+            hidden,
+            stable,
+            guest_domains: _,
+            asking: _,
+        } = &self.visible;
+        let mut saved = SavedContainer {
+            networks: networks.clone(),
+            forward: dns.forward && *forward,
+            project: project.as_ref().map(ToString::to_string),
+            namespace: namespace.clone(),
+            namespace_names: namespace_names.iter().map(ToString::to_string).collect(),
+            hidden: hidden.iter().map(ToString::to_string).collect(),
+            balanced: stable.balanced_networks(),
+            own_names: stable.own_names(),
+            own_servers: ServerList::default(),
+            search_domains: Vec::new(),
+        };
+        if let Some(settings) = &self.settings {
+            saved.own_servers = ServerList(settings.upstreams.borrow().clone());
+            saved.search_domains = settings.search_domains.borrow().clone();
+        }
+        saved
+    }
 }
 
 /// The names that a container can resolve.
@@ -216,25 +288,35 @@ impl DnsService {
             }
         };
         let faults = sockets.faults();
+        let store = sockets.name_store();
+        let saved = store.as_deref().and_then(read_saved_names);
+        let has_names = saved.is_some();
+
         DnsService {
             dns: dns.clone(),
             sockets,
             context: ListenerContext { forwarder, counters: Arc::default(), limits: Limits::default() },
-            zones: Zones::new(dns),
+            zones: Zones::new(dns, saved.map(InheritedZones::new).unwrap_or_default()),
             hidden: HiddenNames::default(),
             namespaces: NamespaceNames::default(),
             reachable: ReachableNames::default(),
             missing: MissingNames::default(),
+            saver: store.map(NameSaver::new),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
             open_namespaces: None,
             resolv_confs: ResolvConfs::new(dns.listen, faults.clone()),
             expected: BTreeMap::new(),
-            is_synced: false,
-            waiting_until: Some(Instant::now() + SYNC_TIMEOUT),
+            is_synced: has_names,
+            waiting_until: Some(Instant::now() + if has_names { Duration::ZERO } else { SYNC_TIMEOUT }),
             faults,
             retry_at: Instant::now(),
         }
+    }
+
+    /// Lets no query wait for the region's records, because the agent does not ask for them yet.
+    pub fn skip_waiting(&mut self) {
+        self.waiting_until = Some(Instant::now());
     }
 
     /// The zones by network.
@@ -298,12 +380,14 @@ impl DnsService {
         }
     }
 
-    /// Starts maintaining the container's resolv.conf if Podman created it. Returns the container's forwarder.
-    fn adopt_resolv_conf(&mut self, entry: &Entry, forward: bool) -> io::Result<Forwarder> {
-        let Some(path) = &entry.resolv_conf else { return Ok(self.context.forwarder.clone()) };
+    /// Starts maintaining the container's resolv.conf if Podman created it.
+    fn adopt_resolv_conf(&mut self, entry: &Entry, forward: bool) -> io::Result<Option<AdoptedFile>> {
+        let Some(path) = &entry.resolv_conf else { return Ok(None) };
         let netns = entry.netns.open().map_err(io::Error::other)?;
         let settings = self.resolv_confs.add(entry.netns.cookie, path, self.server_order(forward))?;
-        Ok(self.context.forwarder.preferring(netns, settings.upstreams).searching(settings.search_domains))
+
+        let forwarder = self.context.forwarder.preferring(netns, settings.upstreams.clone());
+        Ok(Some(AdoptedFile { forwarder: forwarder.searching(settings.search_domains.clone()), settings }))
     }
 
     fn try_redirect(&mut self, netns: &NetnsRef, forward: bool) -> io::Result<()> {
@@ -354,8 +438,10 @@ impl DnsService {
         let mut context = self.context.clone();
         let adopted = self.adopt_resolv_conf(entry, visible.forward);
         self.faults.note(entry.netns.cookie, SetupStep::WatchFile, &adopted);
-        if let Ok(forwarder) = adopted {
-            context.forwarder = forwarder;
+        let mut settings = None;
+        if let Ok(Some(file)) = adopted {
+            context.forwarder = file.forwarder;
+            settings = Some(file.settings);
         }
         let listener = sockets.map(|sockets| {
             let runtime = self.sockets.runtime();
@@ -369,8 +455,9 @@ impl DnsService {
         let has_resolv_conf = entry.resolv_conf.is_some();
         self.containers.insert(
             entry.netns.cookie,
-            ServedContainer { visible, has_resolv_conf, scope, _listener: listener },
+            ServedContainer { visible, has_resolv_conf, settings, scope, _listener: listener },
         );
+        self.note_unsaved(entry.netns.cookie);
         if entry.endpoint.is_some() || self.sockets.has_docker_resolver(&entry.netns) {
             self.redirect(&entry.netns, forward);
         }
@@ -380,6 +467,18 @@ impl DnsService {
     /// Updates zones and listeners after a change to the view or the journal. Rebuilds only the zones of networks in
     /// `changes`, and zones whose TTL is due to return to normal.
     pub fn update(
+        &mut self,
+        view: &View,
+        ledger: &Ledger,
+        journal: &Journal,
+        changes: &ChangedNetworks,
+        stable: ReachableNames,
+    ) {
+        self.update_names(view, ledger, journal, changes, stable);
+        self.save();
+    }
+
+    fn update_names(
         &mut self,
         view: &View,
         ledger: &Ledger,
@@ -416,6 +515,51 @@ impl DnsService {
             self.retry(journal);
         }
         self.update_containers(journal, &changed.unwrap_or_default(), is_first_view);
+    }
+
+    /// Saves what has changed for the engine. Until this agent has names, the engine answers from its predecessor's.
+    fn save(&mut self) {
+        let server = self.saved_server();
+        let Some(saver) = &mut self.saver else { return };
+        if self.waiting_until.is_some() || !self.is_synced {
+            return;
+        }
+
+        for (cookie, container) in &mut self.containers {
+            if container.settings.as_mut().is_some_and(ResolverSettings::take_change) {
+                saver.note_container(*cookie);
+            }
+        }
+
+        let saved_containers = self.containers.iter().filter(|(_, container)| container.is_saved());
+        let result = saver.save(CurrentNames {
+            server,
+            zones: &mut self.zones,
+            stable: self.reachable.zones(),
+            cookies: &mut saved_containers.map(|(cookie, _)| *cookie),
+            container: &|cookie| {
+                let container = self.containers.get(&cookie).filter(|container| container.is_saved())?;
+                Some(container.saved(&self.dns))
+            },
+        });
+        self.faults.note_saving(&result);
+    }
+
+    fn saved_server(&self) -> SavedServer {
+        let host_servers = self.context.forwarder.host_servers();
+        SavedServer { domain: self.dns.zone.clone(), address: self.dns.listen, host_servers }
+    }
+
+    fn note_unsaved(&mut self, cookie: u64) {
+        if let Some(saver) = &mut self.saver {
+            saver.note_container(cookie);
+        }
+    }
+
+    /// Other tasks follow the host's and the containers' name servers.
+    fn has_unsaved_servers(&self) -> bool {
+        let Some(saver) = &self.saver else { return false };
+        saver.lacks(&self.saved_server()) || self.containers.values().any(ServedContainer::has_new_settings)
     }
 
     fn is_retry_due(&self, now: Instant) -> bool {
@@ -460,7 +604,12 @@ impl DnsService {
                 None => _ = wanted.insert(cookie, (Visible::of(entry, self), entry)),
             }
         }
-        self.containers.retain(|cookie, _| wanted.contains_key(cookie));
+        let gone =
+            Vec::from_iter(self.containers.keys().copied().filter(|cookie| !wanted.contains_key(cookie)));
+        for cookie in gone {
+            self.containers.remove(&cookie);
+            self.note_unsaved(cookie);
+        }
         self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
         self.faults.retain(|cookie| wanted.contains_key(cookie));
         let ended: Vec<_> = self.redirects.extract_if(.., |cookie, _| !wanted.contains_key(cookie)).collect();
@@ -493,6 +642,9 @@ impl DnsService {
                 continue;
             }
 
+            if self.containers[&cookie].visible != visible {
+                self.note_unsaved(cookie);
+            }
             let scope = self.scope(&visible);
             if let Some(container) = self.containers.get_mut(&cookie) {
                 container.visible = visible;
@@ -528,10 +680,11 @@ impl DnsService {
     }
 
     /// Whether [`update`](Self::update) must run even though nothing has changed: a TTL is due to return to normal,
-    /// queries have waited long enough for the region's records, or a failed step is due again.
+    /// queries have waited long enough for the region's records, a failed step is due again, or name servers have changed.
     pub fn is_due(&self, now: Instant) -> bool {
         self.zones.is_due(now)
             || self.is_retry_due(now)
+            || self.has_unsaved_servers()
             || self.waiting_until.is_some_and(|until| until <= now)
     }
 
@@ -558,4 +711,10 @@ pub fn scope(dns: &Dns, zones: Vec<Arc<Zone>>, is_synced: bool, forward: bool) -
     let zones = if is_synced { ScopeZones::Ready(zones) } else { ScopeZones::NotReady };
     Scope::new(&dns.zone, dns.listen, zones, dns.forward && forward)
         .unwrap_or_else(|error| unreachable!("the configuration checks the zone: {error}"))
+}
+
+fn read_saved_names(store: &dyn NameStore) -> Option<SavedNames> {
+    let log = store.read().transpose()?;
+    let names = log.map_err(anyhow::Error::from).and_then(|log| SavedNames::read(&log));
+    names.inspect_err(|error| tracing::warn!("cannot read the previous agent's names: {error:#}")).ok()
 }

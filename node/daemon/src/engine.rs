@@ -1,4 +1,4 @@
-//! How the agent finds or starts the engine, and what it tells other hosts about it.
+//! How the agent finds or starts the engine, what it tells other hosts about it, and the engine's part of the name service.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -6,11 +6,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use netplumb::engine::{EngineClient, UAPI_DIRECTORY};
+use netplumb::engine::{EngineClient, StoredFds, UAPI_DIRECTORY};
 use node_agent::Handle;
 use node_state::config::Config;
 use tokio::sync::watch;
 
+use super::heap;
 use super::log::LogArgs;
 
 /// Connects to the running engine, or starts one.
@@ -21,6 +22,19 @@ pub fn find(config: &Config, log: &LogArgs) -> anyhow::Result<EngineClient> {
     let engine = engine.context("cannot start the engine")?;
     engine.set_threads(config.threads);
     Ok(engine)
+}
+
+/// In the engine's process, starts the thread that answers DNS queries while no agent does.
+///
+/// # Errors
+/// The thread cannot be started.
+pub fn start_stand_in(stored: StoredFds) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.spawn(heap::return_free_memory());
+
+    let thread = std::thread::Builder::new().name("dns".to_owned());
+    thread.spawn(move || runtime.block_on(node_agent::dns::stand_in(stored)))?;
+    Ok(())
 }
 
 /// Tells the other hosts while the engine does not respond. The kernel answers their probes, so those cannot show it.

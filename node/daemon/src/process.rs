@@ -224,7 +224,7 @@ async fn open_environment(
         store,
         clock: Arc::new(gossip::unix_ns),
         boot_id: boot_id()?,
-        dns_listener: Arc::new(FdStore::new(engine.clone(), dns.handle().clone())),
+        dns_listener: Arc::new(FdStore::new(engine.clone(), dns.handle().clone(), &config.dns)),
         certificates: Some(certificates.clone()),
         links: Some(wire.links()),
     })

@@ -140,7 +140,10 @@ where
     };
     metrics.set_gossip(transport.counters());
     certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));
-    let dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
+    let mut dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
+    if !delay.is_zero() {
+        dns.skip_waiting();
+    }
     let (events, now) = (restore_events(&stored, clock.clone()), Instant::now());
     let journal = restore_journal(stored, &config, &identity, now + cool_down);
     let restored = (journal, gossip.persisted_view(), events);
@@ -165,7 +168,7 @@ where
     let failures = traffic::FailureWatch::start(&handle, &mut registry);
     diagnosis::missing_names::start(&handle, &mut registry, missing_names);
     registry.findings.add(move |state, _| busy_networks(&listeners, &state.networks));
-    registry.findings.add(move |state, _| dns_faults.findings(&state.journal, name_server));
+    registry.findings.add(move |state, _| dns_faults.findings(&state.here.host, &state.journal, name_server));
     registry.spawn(unsaved_trust::save_again(identity.trust.clone(), registry.findings.slot()));
     if let Some(certificates) = &certificates {
         clocks::start(&handle, &mut registry, transport.counters());

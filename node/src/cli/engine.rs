@@ -14,7 +14,7 @@ use node_state::error::Error;
 #[command(
     long_about = "Run the engine. It holds the network sockets of this host's containers, and runs WireGuard for them if the \
                   kernel does not.\n\nThe agent starts the engine. Both processes hold the same TUN devices and sockets, so \
-                  either can restart without interrupting traffic or DNS. If both stop, containers lose their private \
+                  either can restart without interrupting traffic or DNS. While no agent runs, the engine answers DNS queries. If both stop, containers lose their private \
                   networks until the agent runs again. The engine stores nothing and drops all privileges. `warren status` \
                   shows it, `warren reset` stops it.",
     after_help = "To upgrade, install the new binary, restart the agent, then stop the engine (`kill PID`): the agent starts \
@@ -44,6 +44,8 @@ pub fn run(args: EngineArgs) -> Result<ExitCode, Error> {
     })?;
     privileges::drop_all(&socket.with_extension("root"))
         .map_err(|error| Error::failed(format!("cannot drop privileges: {error}")))?;
+    node_daemon::engine::start_stand_in(process.stored_fds())
+        .map_err(|error| Error::failed(format!("cannot start the thread for DNS: {error}")))?;
     tracing::info!(pid = std::process::id(), "engine started");
     process.serve().map_err(|error| Error::failed(error.to_string()))?;
     Ok(ExitCode::SUCCESS)

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::id::HostId;
 use node_state::finding::{Finding, Impact};
 use node_state::host::model::Journal;
 use parking_lot::Mutex;
@@ -28,9 +29,14 @@ pub(super) enum SetupStep {
     WriteFile,
 }
 
-/// The faults of all containers, by namespace cookie. Clones share them.
+/// The faults of the name service. Clones share them.
 #[derive(Clone, Default)]
-pub struct DnsFaults(Arc<Mutex<BTreeMap<u64, BTreeMap<SetupStep, SetupFault>>>>);
+pub struct DnsFaults {
+    /// By namespace cookie.
+    containers: Arc<Mutex<BTreeMap<u64, BTreeMap<SetupStep, SetupFault>>>>,
+    /// Why the names are not saved for the engine.
+    saving: Arc<Mutex<Option<String>>>,
+}
 
 struct SetupFault {
     error: String,
@@ -40,7 +46,7 @@ struct SetupFault {
 impl DnsFaults {
     /// Takes the latest result of a step.
     pub(super) fn note<T>(&self, cookie: u64, step: SetupStep, result: &Result<T, impl Display>) {
-        let mut containers = self.0.lock();
+        let mut containers = self.containers.lock();
         let faults = containers.entry(cookie).or_default();
 
         match result {
@@ -61,23 +67,40 @@ impl DnsFaults {
         }
     }
 
+    /// Takes the latest result of saving the names.
+    pub(super) fn note_saving(&self, result: &Result<(), impl Display>) {
+        let mut saving = self.saving.lock();
+        if let (Err(error), None) = (result, &*saving) {
+            tracing::warn!("cannot save the names for the engine, will retry: {error}");
+        }
+        *saving = result.as_ref().err().map(ToString::to_string);
+    }
+
     pub(super) fn has(&self, cookie: u64, step: SetupStep) -> bool {
-        self.0.lock().get(&cookie).is_some_and(|faults| faults.contains_key(&step))
+        self.containers.lock().get(&cookie).is_some_and(|faults| faults.contains_key(&step))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
+        self.containers.lock().is_empty() && self.saving.lock().is_none()
     }
 
     /// Forgets the containers that are no longer served.
     pub(super) fn retain(&self, is_served: impl Fn(&u64) -> bool) {
-        self.0.lock().retain(|cookie, _| is_served(cookie));
+        self.containers.lock().retain(|cookie, _| is_served(cookie));
     }
 
-    /// A finding for each container with a fault. `name_server` is the address of `dns.listen`.
-    pub fn findings(&self, journal: &Journal, name_server: impl Display) -> Vec<Finding> {
+    /// A finding for each fault. `name_server` is the address of `dns.listen`.
+    pub fn findings(&self, host: &HostId, journal: &Journal, name_server: impl Display) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for (cookie, faults) in self.0.lock().iter() {
+        if let Some(error) = &*self.saving.lock() {
+            let what = format!(
+                "private names would not resolve without the agent, because it cannot save them for the engine: {error}"
+            );
+            let fix = "The agent will retry; free some memory, or raise its limit on open files";
+            findings.push(Finding::warning("dns-unsaved", host, what, fix));
+        }
+
+        for (cookie, faults) in self.containers.lock().iter() {
             let Some((step, fault)) = faults.iter().find(|(_, fault)| fault.since.elapsed() >= REPORT_DELAY)
             else {
                 continue;

@@ -1,5 +1,4 @@
-//! DNS sockets that outlive the agent. The engine process holds copies, so that queries wait during a restart instead
-//! of failing.
+//! DNS sockets that outlive the agent. The engine process holds copies, and reads them while no agent does.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,25 +8,31 @@ use std::sync::Arc;
 
 use netplumb::engine::EngineClient;
 use netplumb::netlink::set_loopback_up;
+use netplumb::netns_owner;
 use netplumb::nft::redirect::RedirectOwner;
 use netplumb::state::NetnsRef;
-use resolver::{DockerResolver, Sockets};
+use node_state::config::Dns;
+use resolver::{DockerResolver, Sockets, SpareSockets};
 use tokio::runtime;
 
+use super::engine_store::EngineNameStore;
 use super::redirect::{self, Redirect};
-use super::{DnsFaults, DnsSockets};
+use super::{DnsFaults, DnsSockets, NameStore, fd_names};
 
 /// Opens sockets in containers' namespaces, and stores copies in the engine process.
 pub struct FdStore {
     engine: Arc<EngineClient>,
     runtime: runtime::Handle,
     faults: DnsFaults,
+    names: Arc<EngineNameStore>,
 }
 
 impl FdStore {
     /// Stores copies in this engine, and in the engines that replace it. `runtime` answers the queries.
-    pub fn new(engine: Arc<EngineClient>, runtime: runtime::Handle) -> FdStore {
-        FdStore { engine, runtime, faults: DnsFaults::default() }
+    pub fn new(engine: Arc<EngineClient>, runtime: runtime::Handle, dns: &Dns) -> FdStore {
+        let upstream_ports = dns.upstreams.iter().flatten().map(SocketAddr::port).collect();
+        let names = Arc::new(EngineNameStore::new(engine.clone(), runtime.clone(), upstream_ports));
+        FdStore { engine, runtime, faults: DnsFaults::default(), names }
     }
 
     /// Returns the sockets and the `N` additional descriptors that the agent's previous run stored under `name`. If the
@@ -50,6 +55,19 @@ impl FdStore {
         Ok(None)
     }
 
+    /// Gives the engine what it needs besides the listeners to answer a container, unless it has that already.
+    fn store_spare(&self, netns: &NetnsRef) -> io::Result<()> {
+        let name = fd_names::spare(netns.cookie);
+        if self.engine.has_fds(&name) {
+            return Ok(());
+        }
+
+        let mut spare = SpareSockets::open_in_container(netns.open().map_err(io::Error::other)?.as_fd())?;
+        spare.extend(netns_owner::open(&netns.path));
+        self.store(&name, &Vec::from_iter(spare.iter().map(OwnedFd::as_fd)));
+        Ok(())
+    }
+
     fn store(&self, name: &str, descriptors: &[BorrowedFd<'_>]) {
         if let Err(error) = self.try_store(name, descriptors) {
             tracing::warn!(%error, "failed to store DNS sockets: the container's queries will fail while the agent restarts");
@@ -64,7 +82,9 @@ impl FdStore {
 
 impl DnsSockets for FdStore {
     fn open(&self, netns: &NetnsRef, listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
-        let name = name(netns.cookie);
+        self.store_spare(netns)?;
+
+        let name = fd_names::listeners(netns.cookie);
         if let Some((sockets, [])) = self.restore(&name, listener)? {
             return Ok(Some(sockets));
         }
@@ -86,7 +106,11 @@ impl DnsSockets for FdStore {
     }
 
     fn redirect(&self, netns: &NetnsRef, port: u16, forward: bool) -> io::Result<Option<Redirect>> {
-        let (name, address) = (docker_name(netns.cookie), SocketAddrV4::new(DockerResolver::ADDRESS, port));
+        let name = fd_names::redirect(netns.cookie);
+        let address = SocketAddrV4::new(DockerResolver::ADDRESS, port);
+        // The lease lasts for as long as the runtime that answers the queries works.
+        let _entered = self.runtime.enter();
+
         if let Some((sockets, [owner])) = self.restore(&name, address)? {
             return Ok(Some(Redirect::start(netns, sockets, owner.into(), address, forward, self.faults())));
         }
@@ -104,9 +128,16 @@ impl DnsSockets for FdStore {
         Ok(Some(Redirect::start(netns, sockets, owner, address, forward, self.faults())))
     }
 
+    fn name_store(&self) -> Option<Arc<dyn NameStore>> {
+        Some(self.names.clone())
+    }
+
     fn retain(&self, cookies: &BTreeSet<u64>) {
-        let keep: BTreeSet<String> =
-            cookies.iter().flat_map(|cookie| [name(*cookie), docker_name(*cookie)]).collect();
+        let mut keep = BTreeSet::from([fd_names::saved_names(), fd_names::host_spare()]);
+        for cookie in cookies.iter().copied() {
+            keep.extend([fd_names::listeners(cookie), fd_names::redirect(cookie), fd_names::spare(cookie)]);
+        }
+
         for name in self
             .engine
             .stored_names()
@@ -116,14 +147,4 @@ impl DnsSockets for FdStore {
             self.engine.remove_fds(&name);
         }
     }
-}
-
-/// The name under which the engine stores a namespace's sockets. It is unique, because the kernel reuses cookies only
-/// after a reboot, which also stops the engine.
-fn name(cookie: u64) -> String {
-    format!("dns-{cookie}")
-}
-
-fn docker_name(cookie: u64) -> String {
-    format!("dns-docker-{cookie}")
 }

@@ -13,7 +13,7 @@ const INHERITED: &str = "# from the host: ";
 /// Which name servers a container asks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum ServerOrder {
-    /// Our server first, then the others, which answer when the agent is not running.
+    /// Our server first, then the others, which answer when neither agent nor engine does.
     OursFirst,
     /// Only our server. Used if forwarding is off, or if there is no guard to drop musl's parallel queries to the other
     /// servers.

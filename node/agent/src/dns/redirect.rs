@@ -1,4 +1,4 @@
-//! Takes over the queries that a container sends to Docker's resolver, for as long as an agent answers them.
+//! Takes over the queries that a container sends to Docker's resolver, for as long as the agent or the engine answers them.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -14,9 +14,8 @@ use tokio::time::timeout;
 
 use super::faults::{DnsFaults, SetupStep};
 
-/// How long the redirect lasts without a renewal. If the agent hangs or repeatedly fails to start, queries fall back to
-/// Docker within this time. If the agent has exited, they fall back earlier: when the engine closes its copy of the
-/// [`RedirectOwner`].
+/// How long the redirect lasts without a renewal. If neither the agent nor the engine answers, queries fall back to Docker
+/// within this time. If both have exited, they fall back at once, because the [`RedirectOwner`] is closed.
 const LEASE: Duration = Duration::from_secs(10);
 /// How often the lease is renewed. Rules without a lease are reinstalled just as often.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);

@@ -77,6 +77,18 @@ pub(super) struct ResolverSettings {
     pub(super) search_domains: watch::Receiver<Vec<String>>,
 }
 
+impl ResolverSettings {
+    pub(super) fn has_changed(&self) -> bool {
+        self.upstreams.borrow().has_changed() || self.search_domains.borrow().has_changed()
+    }
+
+    /// Whether the settings have changed since the last call.
+    pub(super) fn take_change(&mut self) -> bool {
+        let has_new_upstreams = self.upstreams.borrow_and_update().has_changed();
+        self.search_domains.borrow_and_update().has_changed() || has_new_upstreams
+    }
+}
+
 impl ResolvConfs {
     pub(super) fn new(ours: Ipv4Addr, faults: DnsFaults) -> ResolvConfs {
         ResolvConfs { ours, faults, watcher: None, files: BTreeMap::new() }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gossip::id::{MemberId, Name};
+use gossip::id::{MemberId, Name, NetworkId};
 use node_state::host::HostState;
 use node_state::host::model::Entry;
 use node_state::host::projection::StableZones;
@@ -19,7 +19,7 @@ pub struct ReachableNames {
 /// One container's part of the [`ReachableNames`].
 #[derive(Default, PartialEq, Eq)]
 pub struct StableScope {
-    zones: BTreeMap<String, Arc<StableZone>>,
+    zones: BTreeMap<NetworkId, Arc<StableZone>>,
     own: BTreeSet<Name>,
 }
 
@@ -35,6 +35,10 @@ impl ReachableNames {
         ReachableNames { zones: zones.clone(), unbalanced: local.kernel().unbalanced.clone() }
     }
 
+    pub(super) fn zones(&self) -> &Arc<StableZones> {
+        &self.zones
+    }
+
     /// Whether any app of a member's network has a stable address.
     pub fn concern(&self, entry: &Entry) -> bool {
         entry.claim.balances() || entry.discovery.stable || self.zones.contains_key(&entry.network)
@@ -48,7 +52,7 @@ impl StableScope {
             // Windows cannot reach the range of stable addresses, so guests get the containers' own.
             let has_balancer = !entry.discovery.guest && !reachable.unbalanced.contains(&entry.member);
             let zone = reachable.zones.get(&entry.network).filter(|_| has_balancer);
-            self.zones.insert(entry.network.to_string(), zone.cloned().unwrap_or_default());
+            self.zones.insert(entry.network, zone.cloned().unwrap_or_default());
             let app = entry.app_name.iter().filter(|_| entry.process.as_str() == "web");
             self.own.extend(
                 app.chain(
@@ -66,6 +70,16 @@ impl StableScope {
 
     /// Gives a scope these stable addresses.
     pub fn apply(&self, scope: Scope) -> Scope {
-        scope.balancing(self.zones.clone(), self.own.iter().map(Name::as_str))
+        let zones = self.zones.iter().map(|(network, zone)| (network.to_string(), zone.clone()));
+        scope.balancing(zones.collect(), self.own.iter().map(Name::as_str))
+    }
+
+    /// Its networks, and whether it gets stable addresses in each.
+    pub(super) fn balanced_networks(&self) -> BTreeMap<NetworkId, bool> {
+        self.zones.iter().map(|(network, zone)| (*network, **zone != StableZone::default())).collect()
+    }
+
+    pub(super) fn own_names(&self) -> Vec<String> {
+        self.own.iter().map(ToString::to_string).collect()
     }
 }

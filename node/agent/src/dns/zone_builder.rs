@@ -10,11 +10,17 @@ use node_state::host::allocation::{ChangedMembers, Ledger};
 use node_state::host::projection;
 use resolver::{MutableZone, Zone, ZoneError, ZoneMember};
 
+use super::inherited::InheritedZones;
+use super::saved::{ChangeBatch, SavedChange, ZoneSettings};
+
 pub(super) struct ZoneBuilder {
     network: NetworkId,
     zone: MutableZone,
     /// The sum of the members' fingerprints. The zone's serial is derived from it.
     fingerprints: u64,
+    settings: ZoneSettings,
+    /// The addresses whose members have changed since they were saved.
+    unsaved: BTreeSet<Ipv4Addr>,
 }
 
 impl ZoneBuilder {
@@ -26,23 +32,39 @@ impl ZoneBuilder {
         subnet: Ipv4Net,
     ) -> Result<ZoneBuilder, ZoneError> {
         let zone = MutableZone::new(&network.to_string(), domain, ttl_s, subnet)?;
-        Ok(ZoneBuilder { network, zone, fingerprints: 0 })
+        let settings = ZoneSettings { ttl_s, serial: 0, subnet, name: None, name_is_domain: false };
+        Ok(ZoneBuilder { network, zone, fingerprints: 0, settings, unsaved: BTreeSet::new() })
     }
 
     /// Updates the changed members. Returns whether that changed the zone.
-    pub(super) fn update(&mut self, view: &View, ledger: &Ledger, changed: &ChangedMembers) -> bool {
+    pub(super) fn update(
+        &mut self,
+        view: &View,
+        ledger: &Ledger,
+        changed: &ChangedMembers,
+        inherited: &InheritedZones,
+    ) -> bool {
         let addresses = match changed {
             ChangedMembers::Addresses(addresses) => addresses.clone(),
-            ChangedMembers::All => self.addresses(ledger),
+            ChangedMembers::All => {
+                let mut addresses = self.addresses(ledger);
+                addresses.extend(inherited.addresses(self.network));
+                addresses
+            }
         };
-        addresses.into_iter().fold(false, |changed, address| {
-            let member = projection::zone_member(view, ledger, self.network, address);
-            self.set(ledger, address, member) || changed
-        })
+
+        let mut has_changed = false;
+        for address in addresses {
+            let member = inherited.member(view, ledger, self.network, address);
+            has_changed |= self.set(ledger, address, member);
+        }
+        has_changed
     }
 
     /// Sets the TTL, and the subnet whose addresses have PTR records. Returns whether that changed the zone.
     pub(super) fn set_ttl_and_subnet(&mut self, ttl_s: u32, subnet: Ipv4Net) -> bool {
+        self.settings.ttl_s = ttl_s;
+        self.settings.subnet = subnet;
         self.zone.configure(ttl_s, subnet)
     }
 
@@ -52,11 +74,34 @@ impl ZoneBuilder {
             tracing::error!(network = %self.network, "cannot add the network's name to DNS: {error}");
             false
         });
+        if is_renamed {
+            self.settings.name = name.map(ToString::to_string);
+        }
+        self.settings.name_is_domain = is_domain;
         self.zone.set_name_is_domain(is_domain) || is_renamed
     }
 
     pub(super) fn build(&mut self) -> Zone {
-        self.zone.build(projection::serial(self.fingerprints))
+        self.settings.serial = projection::serial(self.fingerprints);
+        self.zone.build(self.settings.serial)
+    }
+
+    /// Adds what has changed since the last call.
+    pub(super) fn save_changes(&mut self, batch: &mut ChangeBatch) {
+        let unsaved = std::mem::take(&mut self.unsaved);
+        self.save(batch, unsaved.into_iter());
+    }
+
+    pub(super) fn save_all(&self, batch: &mut ChangeBatch) {
+        self.save(batch, self.zone.members().map(|member| member.address));
+    }
+
+    fn save(&self, batch: &mut ChangeBatch, addresses: impl Iterator<Item = Ipv4Addr>) {
+        let network = self.network;
+        batch.push(&SavedChange::Zone { network, settings: Some(self.settings.clone()) });
+        for address in addresses {
+            batch.push(&SavedChange::Member { network, address, member: self.zone.member(address).cloned() });
+        }
     }
 
     /// All claimed addresses, and those in the zone.
@@ -71,6 +116,7 @@ impl ZoneBuilder {
         if old == member.as_ref() {
             return false;
         }
+        self.unsaved.insert(address);
         let old = old.map_or(0, projection::fingerprint);
         let new = member.as_ref().map_or(0, projection::fingerprint);
         self.fingerprints = self.fingerprints.wrapping_sub(old);

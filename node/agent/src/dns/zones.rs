@@ -13,6 +13,8 @@ use node_state::host::model::Journal;
 use resolver::Zone;
 use tokio::time::Instant;
 
+use super::inherited::InheritedZones;
+use super::saved::{ChangeBatch, SavedChange};
 use super::zone_builder::ZoneBuilder;
 
 /// How long a network counts as recently changed. Further changes are likely during this period, because a redeploy
@@ -29,16 +31,21 @@ pub(super) struct Zones {
     builders: BTreeMap<NetworkId, ZoneBuilder>,
     /// When the lower TTL of each recently changed network ends.
     recent: BTreeMap<NetworkId, Instant>,
+    inherited: InheritedZones,
+    /// The networks whose zones have changed or ended since they were saved.
+    unsaved: BTreeSet<NetworkId>,
 }
 
 impl Zones {
-    pub(super) fn new(dns: &Dns) -> Zones {
+    pub(super) fn new(dns: &Dns, inherited: InheritedZones) -> Zones {
         Zones {
             domain: dns.zone.to_string(),
             ttl_s: dns.ttl_s,
             current: Arc::default(),
             builders: BTreeMap::new(),
             recent: BTreeMap::new(),
+            inherited,
+            unsaved: BTreeSet::new(),
         }
     }
 
@@ -60,6 +67,9 @@ impl Zones {
         journal: &Journal,
         changes: &ChangedNetworks,
     ) -> Option<BTreeSet<NetworkId>> {
+        let all = ChangedNetworks::all();
+        let changes = if self.inherited.follow(view) { &all } else { changes };
+
         let now = Instant::now();
         let due = self.recent.iter().filter(|(_, until)| **until <= now);
         let due: BTreeSet<NetworkId> = due.map(|(network, _)| *network).collect();
@@ -73,7 +83,9 @@ impl Zones {
         }
         let mut zones = BTreeMap::clone(&self.current);
         zones.retain(|network, _| own.contains(network));
-        self.builders.retain(|network, _| own.contains(network));
+        for (network, _) in self.builders.extract_if(.., |network, _| !own.contains(network)) {
+            self.unsaved.insert(network);
+        }
         let mut changed = BTreeSet::new();
         for network in own.iter().copied() {
             if is_same(&network) && self.builders.contains_key(&network) {
@@ -85,7 +97,24 @@ impl Zones {
             }
         }
         self.current = Arc::new(zones);
+        self.unsaved.extend(&changed);
         Some(changed)
+    }
+
+    /// Adds what has changed since the last call.
+    pub(super) fn save_changes(&mut self, batch: &mut ChangeBatch) {
+        for network in std::mem::take(&mut self.unsaved) {
+            match self.builders.get_mut(&network) {
+                Some(builder) => builder.save_changes(batch),
+                None => batch.push(&SavedChange::Zone { network, settings: None }),
+            }
+        }
+    }
+
+    pub(super) fn save_all(&self, batch: &mut ChangeBatch) {
+        for builder in self.builders.values() {
+            builder.save_all(batch);
+        }
     }
 
     /// Updates one zone. Returns it if it changed.
@@ -112,7 +141,8 @@ impl Zones {
             )
             .ok()?;
         let changed = if is_new { Some(&ChangedMembers::All) } else { changed };
-        let has_changed = changed.is_some_and(|changed| builder.update(view, ledger, changed)) || is_new;
+        let has_changed =
+            changed.is_some_and(|changed| builder.update(view, ledger, changed, &self.inherited)) || is_new;
         let has_changed = builder.set_name(name.as_ref(), name_is_domain) || has_changed;
         if has_changed {
             self.recent.insert(network, Instant::now() + RECENT);
@@ -127,7 +157,7 @@ impl Zones {
 
 /// The zone that a network would have if it had members on this host. The ledger has to track the network.
 pub fn build_zone(dns: &Dns, view: &View, ledger: &Ledger, network: NetworkId) -> Option<Zone> {
-    Zones::new(dns).update_zone(network, view, ledger, &Journal::default(), None)
+    Zones::new(dns, InheritedZones::default()).update_zone(network, view, ledger, &Journal::default(), None)
 }
 
 fn lists_own_name(network: &NetworkRecord) -> bool {

@@ -261,7 +261,7 @@ pub struct AttachResponse {
 pub struct ResolvConf {
     /// `nameserver`.
     pub nameserver: Ipv4Addr,
-    /// The host's name servers. List them after `nameserver`, so that public names resolve while no agent runs. Empty
+    /// The host's name servers. List them after `nameserver`, so that public names resolve while warren is down. Empty
     /// on an `unguarded` host, and with forwarding off.
     #[serde(default)]
     pub fallbacks: Vec<IpAddr>,

@@ -1,0 +1,114 @@
+//! The members that the previous agent had in its zones. The view on disk may be an hour older, so they take its place
+//! until their hosts are heard of. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use gossip::id::{HostId, NetworkId};
+use gossip::view::RecordSource;
+use gossip::{Liveness, View};
+use node_state::host::allocation::Ledger;
+use node_state::host::projection::{HostReach, host_of_member, zone_member};
+use resolver::{Preference, ZoneMember};
+
+use super::saved::SavedNames;
+
+#[derive(Default)]
+pub(super) struct InheritedZones {
+    zones: BTreeMap<NetworkId, InheritedZone>,
+    /// The hosts of those members that have not been heard of.
+    hosts: BTreeMap<HostId, UnheardHost>,
+}
+
+#[derive(Default)]
+struct InheritedZone {
+    members: BTreeMap<Ipv4Addr, Box<ZoneMember>>,
+    hosts: BTreeSet<HostId>,
+}
+
+/// What probes and missing heartbeats say about a host.
+#[derive(Clone, Copy, PartialEq)]
+struct UnheardHost {
+    reach: HostReach,
+    is_suspect: bool,
+}
+
+impl UnheardHost {
+    const UNKNOWN: UnheardHost = UnheardHost { reach: HostReach::Normal, is_suspect: false };
+
+    /// None if the view knows the host's members.
+    fn in_view(view: &View, name: &HostId) -> Option<UnheardHost> {
+        let Some(host) = view.hosts.get(name) else {
+            return (!view.complete).then_some(UnheardHost::UNKNOWN);
+        };
+        let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead);
+        let is_unheard = host.source == RecordSource::Disk && !view.removed_hosts.contains_key(name);
+        is_unheard.then(|| UnheardHost { reach: HostReach::of(view, host), is_suspect })
+    }
+}
+
+impl InheritedZones {
+    pub(super) fn new(saved: SavedNames) -> InheritedZones {
+        let mut inherited = InheritedZones::default();
+        for (network, zone) in saved.zones {
+            let hosts =
+                BTreeSet::from_iter(zone.members.values().filter_map(|member| host_of_member(member)));
+            inherited.hosts.extend(hosts.iter().map(|host| (host.clone(), UnheardHost::UNKNOWN)));
+            inherited.zones.insert(network, InheritedZone { members: zone.members, hosts });
+        }
+        inherited
+    }
+
+    /// Follows a change of the view. Returns whether that may have changed an inherited member.
+    pub(super) fn follow(&mut self, view: &View) -> bool {
+        let mut hosts = BTreeMap::new();
+        for name in self.hosts.keys() {
+            if let Some(host) = UnheardHost::in_view(view, name) {
+                hosts.insert(name.clone(), host);
+            }
+        }
+        if hosts == self.hosts {
+            return false;
+        }
+
+        self.zones.retain(|_, zone| zone.hosts.iter().any(|host| hosts.contains_key(host)));
+        self.hosts = hosts;
+        true
+    }
+
+    pub(super) fn addresses(&self, network: NetworkId) -> impl Iterator<Item = Ipv4Addr> {
+        self.zones.get(&network).into_iter().flat_map(|zone| zone.members.keys().copied())
+    }
+
+    /// The member at an address: the inherited one, or else the one in the view.
+    pub(super) fn member(
+        &self,
+        view: &View,
+        ledger: &Ledger,
+        network: NetworkId,
+        address: Ipv4Addr,
+    ) -> Option<ZoneMember> {
+        let Some(zone) = self.zones.get(&network) else { return zone_member(view, ledger, network, address) };
+        // Even if that holder has no name, because packets for the address go to it.
+        let holder = ledger.claims(network).address_holder(address);
+        if holder.is_some_and(|holder| self.unheard_host(zone, &holder.host).is_none()) {
+            return zone_member(view, ledger, network, address);
+        }
+
+        let inherited = zone.members.get(&address)?;
+        let host = self.unheard_host(zone, &host_of_member(inherited)?)?;
+        let preference = match host.reach {
+            HostReach::Down => return None,
+            HostReach::Blocked => Preference::Blocked,
+            _ if inherited.preference == Preference::Unhealthy => Preference::Unhealthy,
+            HostReach::WithoutAgent => Preference::WithoutAgent,
+            HostReach::Normal => Preference::Normal,
+        };
+        Some(ZoneMember { preference, suspect: host.is_suspect, ..ZoneMember::clone(inherited) })
+    }
+
+    /// A host that had no names in the zone may have been down, and the view then knows more.
+    fn unheard_host(&self, zone: &InheritedZone, host: &HostId) -> Option<UnheardHost> {
+        self.hosts.get(host).copied().filter(|_| zone.hosts.contains(host))
+    }
+}
