@@ -209,7 +209,7 @@ impl Cluster {
             host.draining = host.store.item(&ItemId::Draining).is_some();
         }
         host.kernel.forget_tables();
-        host.name_servers = Arc::default();
+        host.name_servers = Arc::new(host.name_servers.after_restart());
         let environment = Environment {
             links: None,
             transport: wire,
@@ -226,8 +226,14 @@ impl Cluster {
         let starting = host.pause.clone().govern(daemon::start(host.config.clone(), environment));
         let agent = shard.within(starting).await.with_context(|| host.label())?;
         let observations = self.model.observations.clone();
-        let observing =
-            observer::observe(host.label(), agent.handle.state.clone(), shard.trace.clone(), observations);
+        let inherited = host.name_servers.inherited.clone();
+        let observing = observer::observe(
+            host.label(),
+            agent.handle.state.clone(),
+            inherited,
+            shard.trace.clone(),
+            observations,
+        );
         let observer = self.is_checked.then(|| shard.runtime.spawn(observing).abort_handle());
         let is_restart = !host.starts.is_empty() || host.is_clone;
         host.agent_started(RunningAgent::new(agent, identity, counters, observer));
@@ -290,6 +296,7 @@ impl Cluster {
     pub fn reboot(&mut self, host: usize) {
         self.trace.add(format_args!("{} reboots", self.hosts[host].label()));
         self.hosts[host].reboot();
+        self.hosts[host].name_servers = Arc::default();
         self.model.end_all(host, EndReason::ContainerEnded);
     }
 

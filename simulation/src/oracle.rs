@@ -13,7 +13,9 @@ use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::{Host, TunnelState};
 
-pub use self::dns::{NameCandidate, Names, ServedNames, ZONE, check_zones, names_of, served_names};
+pub use self::dns::{
+    ListedMember, NameCandidate, Names, ServedNames, ZONE, check_zones, names_of, served_names,
+};
 
 /// A member of a view that is joining or ready, on a host that has not expired.
 #[derive(Clone, Copy)]

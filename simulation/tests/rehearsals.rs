@@ -109,9 +109,6 @@ fn each_fault_has_its_cause() {
         ["power-off b", "host-off"],
         ["cut b", "cut"],
         ["lose 100%", "loss"],
-        ["freeze a-1", "no-name-server"],
-        ["kill a-1", "no-name-server"],
-        ["stop a-1", "no-name-server"],
         ["drain b", "no-name"],
         ["crash db", "no-name"],
         ["unhealthy db", "unhealthy"],
@@ -121,6 +118,17 @@ fn each_fault_has_its_cause() {
         assert!(result["apps"]["db"]["causes"][cause].is_number(), "{fault}: {result}");
         // chaos-mesh#2434: a fault stayed after its end.
         assert!(last_failure_s(&result, "db") < 30.0, "{fault}: {result}");
+    }
+}
+
+#[test]
+fn no_call_fails_without_the_callers_agent_or_without_any() {
+    for verb in ["freeze", "kill", "stop"] {
+        for events in [format!("'{verb} a-1 for 15s'"), format!("['{verb} a for 15s', '{verb} b for 20s']")] {
+            let result = rehearse(&format!("5s = {events}"));
+            let db = &result["apps"]["db"];
+            assert!(db["calls"].as_u64() > Some(100) && db["failed"] == 0, "{events}: {result}");
+        }
     }
 }
 

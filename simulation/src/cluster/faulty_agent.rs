@@ -20,7 +20,9 @@ impl Cluster {
         host.agent.as_mut().unwrap().state = running.subscribe();
 
         let (_, states) = watch::channel(state);
-        observer::observe(host.label(), states, self.trace.clone(), self.model.observations.clone()).await;
+        let inherited = host.name_servers.inherited.clone();
+        let observations = self.model.observations.clone();
+        observer::observe(host.label(), states, inherited, self.trace.clone(), observations).await;
         running
     }
 }

@@ -1,4 +1,5 @@
-//! The name servers of one machine's containers. The product's resolver answers, from the scopes that the agent builds.
+//! The name servers of one machine's containers. The product's resolver answers, from the scopes that the agent builds,
+//! or like the engine from the names that it has saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,14 +10,32 @@ use std::time::Duration;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use netplumb::state::NetnsRef;
-use node::dns::DnsSockets;
+use node::dns::{DnsSockets, NameStore, SavedNames};
 use parking_lot::Mutex;
 use resolver::{Outcome, Scope, Sockets, Transport};
 use tokio::sync::watch;
 
-/// The scopes of the served containers, by the cookie of their namespace.
+use crate::oracle::ListedMember;
+
+/// The name servers of one run of an agent.
 #[derive(Default)]
-pub struct NameServers(Mutex<BTreeMap<u64, watch::Receiver<Arc<Scope>>>>);
+pub struct NameServers {
+    /// The scopes of the served containers, by the cookie of their namespace.
+    scopes: Mutex<BTreeMap<u64, watch::Receiver<Arc<Scope>>>>,
+    engine: Arc<EngineNames>,
+    /// The members that the previous agent has left with the engine.
+    pub inherited: Arc<[ListedMember]>,
+}
+
+/// The names that the engine keeps until its machine reboots.
+#[derive(Default)]
+struct EngineNames(Mutex<Option<NameLog>>);
+
+struct NameLog {
+    bytes: Vec<u8>,
+    /// None until they are needed.
+    scopes: Option<BTreeMap<u64, Scope>>,
+}
 
 /// An encoded query for the IPv4 addresses of a name.
 pub struct AddressQuery(Vec<u8>);
@@ -44,16 +63,28 @@ fn encode(name: Name, kind: RecordType) -> anyhow::Result<Vec<u8>> {
 }
 
 impl NameServers {
-    /// Asks a container's name server. None if there is no valid reply.
+    /// The name servers of the next agent beside the same engine.
+    pub fn after_restart(&self) -> NameServers {
+        let log = self.engine.0.lock();
+        let saved =
+            log.as_ref().map(|log| SavedNames::read(&log.bytes).expect("an agent has written the log"));
+        let inherited = ListedMember::all_in(&saved.unwrap_or_default()).into();
+        NameServers { scopes: Mutex::default(), engine: self.engine.clone(), inherited }
+    }
+
+    /// Asks the agent as a container. None if there is no valid reply.
     pub fn ask(&self, netns: &NetnsRef, query: &AddressQuery) -> Option<AddressReply> {
-        let mut reply = AddressReply::default();
-        for record in self.answers(netns, &query.0)? {
-            if let RData::A(address) = record.data {
-                reply.addresses.push(address.0);
-                reply.ttl = Duration::from_secs(record.ttl.into());
-            }
+        self.answers(netns, &query.0).map(AddressReply::of)
+    }
+
+    /// Asks the engine as a container. None if there is no valid reply.
+    pub fn ask_engine(&self, netns: &NetnsRef, query: &AddressQuery) -> Option<AddressReply> {
+        let mut log = self.engine.0.lock();
+        let log = log.as_mut()?;
+        if log.scopes.is_none() {
+            log.scopes = Some(SavedNames::read(&log.bytes).ok()?.take_scopes().ok()?);
         }
-        Some(reply)
+        answer(log.scopes.as_ref()?.get(&netns.cookie)?, &query.0).map(AddressReply::of)
     }
 
     /// Whether a container's name server has a name for an address.
@@ -63,15 +94,54 @@ impl NameServers {
     }
 
     fn answers(&self, netns: &NetnsRef, query: &[u8]) -> Option<Vec<Record>> {
-        let scope =
-            self.0.lock().get(&netns.cookie).filter(|scopes| scopes.has_changed().is_ok())?.borrow().clone();
-        let mut bytes = Vec::new();
-        let Outcome::Reply { .. } =
-            resolver::answer(query, &scope, Transport::Tcp, &mut rand::rng(), &mut bytes)
-        else {
-            return None;
-        };
-        Some(Message::from_vec(&bytes).ok()?.answers)
+        let all = self.scopes.lock();
+        let scope = all.get(&netns.cookie).filter(|scopes| scopes.has_changed().is_ok())?.borrow().clone();
+        answer(&scope, query)
+    }
+}
+
+fn answer(scope: &Scope, query: &[u8]) -> Option<Vec<Record>> {
+    let mut bytes = Vec::new();
+    let Outcome::Reply { .. } = resolver::answer(query, scope, Transport::Tcp, &mut rand::rng(), &mut bytes)
+    else {
+        return None;
+    };
+    Some(Message::from_vec(&bytes).ok()?.answers)
+}
+
+impl AddressReply {
+    fn of(records: Vec<Record>) -> AddressReply {
+        let mut reply = AddressReply::default();
+        for record in records {
+            if let RData::A(address) = record.data {
+                reply.addresses.push(address.0);
+                reply.ttl = Duration::from_secs(record.ttl.into());
+            }
+        }
+        reply
+    }
+}
+
+impl NameStore for EngineNames {
+    fn read(&self) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.0.lock().as_ref().map(|log| log.bytes.clone()))
+    }
+
+    fn replace(&self, bytes: &[u8]) -> io::Result<()> {
+        *self.0.lock() = Some(NameLog { bytes: bytes.to_vec(), scopes: None });
+        Ok(())
+    }
+
+    fn append(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut log = self.0.lock();
+        let log = log.as_mut().ok_or(io::ErrorKind::NotFound)?;
+        log.bytes.extend(bytes);
+        log.scopes = None;
+        Ok(())
+    }
+
+    fn clear(&self) {
+        *self.0.lock() = None;
     }
 }
 
@@ -81,10 +151,14 @@ impl DnsSockets for NameServers {
     }
 
     fn follow_scope(&self, netns: &NetnsRef, scopes: &watch::Receiver<Arc<Scope>>) {
-        self.0.lock().insert(netns.cookie, scopes.clone());
+        self.scopes.lock().insert(netns.cookie, scopes.clone());
+    }
+
+    fn name_store(&self) -> Option<Arc<dyn NameStore>> {
+        Some(self.engine.clone())
     }
 
     fn retain(&self, cookies: &BTreeSet<u64>) {
-        self.0.lock().retain(|cookie, _| cookies.contains(cookie));
+        self.scopes.lock().retain(|cookie, _| cookies.contains(cookie));
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::SMALL_REGION;
 use super::reference_model::{Observations, Origin, lock};
-use crate::oracle::{self, ServedNames, live_members};
+use crate::oracle::{self, ListedMember, ServedNames, live_members};
 use crate::trace::{Fingerprint, Trace};
 
 /// Observes the agent of `host` on every state change until it exits. Large regions are sampled once a second,
@@ -24,6 +24,7 @@ use crate::trace::{Fingerprint, Trace};
 pub(super) async fn observe(
     host: String,
     mut states: watch::Receiver<AgentState>,
+    inherited: Arc<[ListedMember]>,
     trace: Trace,
     observations: Arc<Mutex<Observations>>,
 ) {
@@ -59,7 +60,7 @@ pub(super) async fn observe(
         let current = fingerprint(&state.view, &served);
         if current != last {
             if !is_large {
-                check_zones(&host, &state, &served, current, &observations);
+                check_zones(&host, &state, &inherited, &served, current, &observations);
                 add_conflicts(&state.view, &observations);
             }
             add_moves(&state, &mut own_addresses, &observations);
@@ -89,16 +90,19 @@ fn networks_of_suspects(view: &View) -> BTreeSet<NetworkId> {
 fn check_zones(
     host: &str,
     state: &AgentState,
+    inherited: &[ListedMember],
     served: &ServedNames,
     current: u64,
     observations: &Mutex<Observations>,
 ) {
     let fingerprint = with_members(&state.view, current);
-    if lock(observations).checked_views.contains(&fingerprint) {
+    let follows_view = !inherited.iter().any(|member| member.is_unheard(&state.view));
+    if follows_view && lock(observations).checked_views.contains(&fingerprint) {
         return;
     }
-    match oracle::check_zones(state, served) {
-        Ok(()) => _ = lock(observations).checked_views.insert(fingerprint),
+    match oracle::check_zones(state, inherited, served) {
+        Ok(()) if follows_view => _ = lock(observations).checked_views.insert(fingerprint),
+        Ok(()) => {}
         Err(error) => _ = lock(observations).wrong_zones.insert((Instant::now(), host.to_owned()), error),
     }
 }

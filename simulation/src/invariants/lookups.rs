@@ -48,11 +48,20 @@ struct Asker<'a> {
 }
 
 impl Asker<'_> {
+    /// Returns the agent's reply. The engine would have to give the same.
     fn ask(&self, name: &str) -> anyhow::Result<AddressReply> {
-        self.host
-            .name_servers
-            .ask(&self.client.netns, &AddressQuery::new(name)?)
-            .context("it has no name server")
+        let servers = &self.host.name_servers;
+        let query = AddressQuery::new(name)?;
+        let reply = servers.ask(&self.client.netns, &query).context("it has no name server")?;
+
+        let saved = servers.ask_engine(&self.client.netns, &query).context("its names are not saved")?;
+        let has_same_addresses =
+            BTreeSet::from_iter(&saved.addresses) == BTreeSet::from_iter(&reply.addresses);
+        ensure!(
+            has_same_addresses && saved.ttl == reply.ttl,
+            "{name} gets {reply:?}, but {saved:?} is saved"
+        );
+        Ok(reply)
     }
 
     fn check_names(&self, server: &Entry) -> anyhow::Result<()> {

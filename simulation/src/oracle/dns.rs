@@ -8,8 +8,11 @@ use anyhow::ensure;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::record::{MemberRecord, MemberState};
+use gossip::view::RecordSource;
 use node::agent::AgentState;
-use resolver::Zone;
+use node::dns::SavedNames;
+use node::host::projection::host_of_member;
+use resolver::{Preference, Zone};
 
 use super::{Reach, address_holders, live_members, reach};
 use crate::trace::Fingerprint;
@@ -68,9 +71,14 @@ pub fn served_names(zone: &Zone) -> Names {
     zone.names().into_iter().map(|named| (named.name, named.addresses.into_iter().collect())).collect()
 }
 
-/// Checks that an agent serves exactly the names derived from its view.
-pub fn check_zones(state: &AgentState, served: &ServedNames) -> anyhow::Result<()> {
-    let expected = names_of_view(&state.view, |network| state.zones.contains_key(network));
+/// Checks that an agent serves exactly the names derived from its view, and from the members that it has `inherited` from
+/// the previous agent.
+pub fn check_zones(
+    state: &AgentState,
+    inherited: &[ListedMember],
+    served: &ServedNames,
+) -> anyhow::Result<()> {
+    let expected = names_of_view(&state.view, inherited, |network| state.zones.contains_key(network));
     for (network, served) in &served.0 {
         let none = Names::new();
         let (served, expected) = (&served.names, expected.get(network).unwrap_or(&none));
@@ -92,12 +100,63 @@ pub struct NameCandidate<'r> {
 }
 
 /// A name leads to those of its members that have the best rank.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NameRank {
     Blocked,
     Unfit,
     WithoutAgent,
     Fit,
+}
+
+impl NameRank {
+    fn of(reach: Reach, is_unfit: bool) -> NameRank {
+        match reach {
+            Reach::Down | Reach::Blocked => NameRank::Blocked,
+            _ if is_unfit => NameRank::Unfit,
+            Reach::WithoutAgent => NameRank::WithoutAgent,
+            Reach::Normal => NameRank::Fit,
+        }
+    }
+}
+
+/// A member that is in DNS.
+#[derive(Clone)]
+pub struct ListedMember {
+    network: NetworkId,
+    host: HostId,
+    address: Ipv4Addr,
+    app: String,
+    process_type: String,
+    /// Only if the name with that ordinal leads to this member.
+    ordinal: Option<u32>,
+    rank: NameRank,
+}
+
+impl ListedMember {
+    /// The members in the names that an agent has saved.
+    pub fn all_in(saved: &SavedNames) -> Vec<ListedMember> {
+        let mut listed = Vec::new();
+        for (network, member) in saved.members() {
+            listed.push(ListedMember {
+                network,
+                host: host_of_member(member).expect("a member has a host"),
+                address: member.address,
+                app: member.app.clone(),
+                process_type: member.process_type.clone(),
+                ordinal: member.ordinal,
+                rank: NameRank::of(Reach::Normal, member.preference == Preference::Unhealthy),
+            });
+        }
+        listed
+    }
+
+    /// Whether the view has nothing newer about its host than what was on disk.
+    pub fn is_unheard(&self, view: &View) -> bool {
+        match view.hosts.get(&self.host) {
+            Some(host) => host.source == RecordSource::Disk && !view.removed_hosts.contains_key(&self.host),
+            None => !view.complete,
+        }
+    }
 }
 
 impl NameCandidate<'_> {
@@ -110,16 +169,15 @@ impl NameCandidate<'_> {
     }
 
     fn rank(&self) -> NameRank {
-        match self.reach {
-            Reach::Down | Reach::Blocked => NameRank::Blocked,
-            _ if self.is_leaving() || self.record.discovery.unhealthy => NameRank::Unfit,
-            Reach::WithoutAgent => NameRank::WithoutAgent,
-            Reach::Normal => NameRank::Fit,
-        }
+        NameRank::of(self.reach, self.is_leaving() || self.record.discovery.unhealthy)
     }
 }
 
-fn names_of_view(view: &View, wanted: impl Fn(&NetworkId) -> bool) -> BTreeMap<NetworkId, Names> {
+fn names_of_view(
+    view: &View,
+    inherited: &[ListedMember],
+    wanted: impl Fn(&NetworkId) -> bool,
+) -> BTreeMap<NetworkId, Names> {
     let holders = address_holders(view, &wanted);
     let mut candidates = Vec::new();
     for member in live_members(view).filter(|member| wanted(&member.network)) {
@@ -133,11 +191,34 @@ fn names_of_view(view: &View, wanted: impl Fn(&NetworkId) -> bool) -> BTreeMap<N
             holds_address: holders[&(member.network, member.record.address)].id == member.id,
         });
     }
-    names_of(&candidates)
+
+    // For a host that has not been heard of, the inherited members replace those from disk.
+    let unheard = Vec::from_iter(inherited.iter().filter(|member| member.is_unheard(view)));
+    let replaced = BTreeSet::from_iter(unheard.iter().map(|member| (member.network, &member.host)));
+    let mut listed = listed_members(&candidates);
+    listed.retain(|member| !replaced.contains(&(member.network, &member.host)));
+
+    for member in unheard {
+        let holder = holders.get(&(member.network, member.address));
+        let is_free = holder.is_none_or(|holder| replaced.contains(&(member.network, holder.host)));
+        let reach =
+            if view.hosts.contains_key(&member.host) { reach(view, &member.host) } else { Reach::Normal };
+        if is_free && reach != Reach::Down {
+            listed.push(ListedMember {
+                rank: NameRank::of(reach, member.rank == NameRank::Unfit),
+                ..member.clone()
+            });
+        }
+    }
+    names_of_listed(&listed)
 }
 
 /// The names of these members.
 pub fn names_of(members: &[NameCandidate<'_>]) -> BTreeMap<NetworkId, Names> {
+    names_of_listed(&listed_members(members))
+}
+
+fn listed_members(members: &[NameCandidate<'_>]) -> Vec<ListedMember> {
     let mut claimants = BTreeMap::<_, Vec<_>>::new();
     for member in members {
         let record = member.record;
@@ -148,11 +229,25 @@ pub fn names_of(members: &[NameCandidate<'_>]) -> BTreeMap<NetworkId, Names> {
     }
     let numbered = BTreeSet::from_iter(claimants.into_values().filter_map(numbered_member));
 
-    let mut all = BTreeMap::<NetworkId, BTreeMap<NameRank, Names>>::new();
+    let mut listed = Vec::new();
     for member in members.iter().filter(|member| member.is_up() && member.holds_address) {
-        let names = all.entry(member.network).or_default().entry(member.rank()).or_default();
-        let ordinal = member.record.ordinal.filter(|_| numbered.contains(member.id));
-        add_names(names, member.network, member.record, ordinal);
+        listed.push(ListedMember {
+            network: member.network,
+            host: member.host.clone(),
+            address: member.record.address,
+            app: member.record.app.to_string(),
+            process_type: member.record.process_type.to_string(),
+            ordinal: member.record.ordinal.filter(|_| numbered.contains(member.id)),
+            rank: member.rank(),
+        });
+    }
+    listed
+}
+
+fn names_of_listed(members: &[ListedMember]) -> BTreeMap<NetworkId, Names> {
+    let mut all = BTreeMap::<NetworkId, BTreeMap<NameRank, Names>>::new();
+    for member in members {
+        add_names(all.entry(member.network).or_default().entry(member.rank).or_default(), member);
     }
 
     // The names of a better rank replace those of a worse one.
@@ -173,8 +268,8 @@ fn numbered_member<'r>(mut claimants: Vec<&NameCandidate<'r>>) -> Option<&'r Mem
     serving.or(leaving).or(claimants.first()).map(|member| member.id)
 }
 
-fn add_names(names: &mut Names, network: NetworkId, record: &MemberRecord, ordinal: Option<u32>) {
-    let MemberRecord { app, process_type, address, .. } = record;
+fn add_names(names: &mut Names, member: &ListedMember) {
+    let ListedMember { network, app, process_type, address, ordinal, .. } = member;
     let by_type = format!("{process_type}.{app}.{network}.{ZONE}");
     if process_type.as_str() == "web" {
         names.entry(format!("{app}.{network}.{ZONE}")).or_default().insert(*address);

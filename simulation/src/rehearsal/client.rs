@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gossip::id::MemberId;
 use netplumb::tables::{Installed, STABLE_RANGE};
+use node::dns::SILENCE_MAX;
 use rand::seq::SliceRandom as _;
 
 use super::outcome::{Call, Cause};
@@ -174,7 +175,7 @@ impl Client {
         }
     }
 
-    /// A query waits in its socket until an agent reads it.
+    /// A query waits in its socket until the agent or the engine reads it.
     fn resolve(&mut self, moment: &Moment<'_>, from: &Container) -> Result<Ipv4Addr, Setback> {
         if let Some(cached) = self.cached.filter(|cached| moment.now < cached.until) {
             return Ok(cached.address);
@@ -182,11 +183,14 @@ impl Client {
 
         let replica = &moment.replicas[self.replica];
         let host = &moment.cluster.hosts[replica.host];
+        let servers = &host.name_servers;
+        let netns = &from.entry.netns;
         let reply = match host.state {
             HostState::Running(_) | HostState::Stopped(_) => {
-                host.name_servers.ask(&from.entry.netns, &self.query)
+                servers.ask(netns, &self.query).or_else(|| servers.ask_engine(netns, &self.query))
             }
-            _ => None,
+            HostState::Paused(since) if since.elapsed() < SILENCE_MAX => None,
+            _ => servers.ask_engine(netns, &self.query),
         };
         let reply = reply.ok_or(Setback::Silence(Cause::NoNameServer))?;
         let address = *reply.addresses.first().ok_or(Setback::Refusal(Cause::NoName))?;

@@ -91,7 +91,7 @@ pub struct Verdict {
 impl Cause {
     pub fn sentence(self) -> &'static str {
         match self {
-            Cause::NoNameServer => "the caller's own agent did not answer the lookup",
+            Cause::NoNameServer => "the caller's own host did not answer the lookup in time",
             Cause::NoName => "the name did not resolve: the caller's agent knew no reachable replica",
             Cause::NoDestination => "the stable address had no reachable replica",
             Cause::HostOff => "the address belonged to a host that was off",
