@@ -5,6 +5,7 @@ mod guest;
 mod tables;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,7 +15,8 @@ use tests::clients::traffic::{Echo, ask_tcp, ask_udp};
 use tests::host::HTTP;
 use tests::underlay::sniffer::{Kind, Sniffer};
 use tests::underlay::topology::{Nat, Switch, router};
-use tests::wait::{eventually, patience, seconds, timed, want};
+use tests::wait::{eventually, patience, pause, seconds, timed, want};
+use tests::workloads::calls::{CALL_PORT, Caller};
 use tests::{Lab, Netns, lab};
 
 use crate::host::{DemoHost, Job};
@@ -23,6 +25,7 @@ use crate::reporter::Reporter;
 /// A marker that is sent through the private network and must not appear on the underlay.
 const CLEARTEXT: &[u8] = b"the-secret-that-must-never-be-seen-on-the-wire";
 const ECHO_PORT: u16 = 3000;
+const AGENTS_DOWN: Duration = Duration::from_secs(5);
 pub const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
 pub const CURL: &str = "warren run --network private --app me curl -sS http://web";
 const SHOP: &str = "sh -c 'while sleep 0.2; do curl -s -m 1 http://web; done'";
@@ -82,7 +85,7 @@ fn run_steps(reporter: &mut Reporter, region: &mut Region, is_kept: bool) -> Opt
     reporter.step("a host cannot reach its own members", || host_is_outside(region))?;
     reporter.step("a firewall breaks a path, and `explain` finds it", || firewall(region))?;
     reporter.step("a host behind NAT joins with the same command", || behind_nat(region))?;
-    reporter.step("an agent is killed: names and addresses remain", || agent_killed(region))?;
+    reporter.step("all agents are killed: calls by name go on", || agents_killed(region))?;
     reporter.step("an agent freezes: its database still answers", || frozen::freeze_agent(region))?;
     reporter.step("a host is cut off: only its members leave DNS", || host_cut_off(region))?;
     reporter.step("the host is back: names return, packets flow", || host_returns(region))?;
@@ -351,25 +354,40 @@ fn behind_nat(region: &Region) -> ((), String) {
     ((), format!("no port is forwarded; afterwards it leaves again{}", shown.concat()))
 }
 
-fn agent_killed(region: &mut Region) -> ((), String) {
-    let (web, shop) = (&region.members[0], &region.members[2]);
-    let poll = dns::Poll::start(&web.job.netns(), "shop.private.internal");
-    region.agents.pop();
-    assert!(connects(&shop.job.netns(), web.address), "packets need the agent");
-    // Restart it as a supervisor does. `warren up` first reads the whole debug binary. On a busy machine, the other
-    // hosts could declare this one dead meanwhile.
-    let host = &region.hosts[2];
-    let agent = host.spawn("warren agent");
-    let ((), took) = timed(|| {
+fn agents_killed(region: &mut Region) -> ((), String) {
+    let (db, _) = start_container(&region.hosts[1], "private", "db", "hello");
+    let shop = &region.members[2];
+    let server = Echo::serve(&db.job.netns(), "db", CALL_PORT);
+    resolves(shop, "db", std::slice::from_ref(&db));
+    reaches(shop, &db);
+
+    let caller = Caller::start(&shop.job.netns(), vec!["db".to_owned()]);
+    region.agents.clear();
+    pause(AGENTS_DOWN);
+
+    // Restart them as a supervisor does.
+    region.agents = region.hosts.iter().map(|host| host.spawn("warren agent")).collect();
+    for (host, agent) in region.hosts.iter().zip(&region.agents) {
         eventually(seconds(30), &format!("the agent on {} is ready", host.name), || {
             want(host.run(&format!("curl -fs http://{HTTP}/readyz")).code == 0, agent.errors())
         });
-    });
-    region.agents.push(agent);
-    let answers = poll.stop();
-    let good = answers.iter().flatten().filter(|reply| reply.addresses == [shop.address]).count();
-    assert_eq!(good, answers.len(), "a lookup failed during a restart of {took:.1?}: {answers:?}");
-    ((), format!("packets flow meanwhile; {good} of {good} lookups on another host answered"))
+    }
+    let calls = caller.stop();
+    let failed = Vec::from_iter(calls.iter().filter(|call| call.server.is_err()));
+    assert!(failed.is_empty(), "{failed:?}");
+
+    drop(server);
+    kill_process(Pid::from_raw(db.job.pid()).expect("a pid"), Signal::TERM).expect("the job runs");
+    resolves(shop, "db", &[]);
+    (
+        (),
+        format!(
+            "{} of {} calls failed in {} s without any agent",
+            failed.len(),
+            calls.len(),
+            AGENTS_DOWN.as_secs()
+        ),
+    )
 }
 
 fn host_cut_off(region: &Region) -> ((), String) {
