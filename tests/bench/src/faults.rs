@@ -1,5 +1,6 @@
-//! What a client suffers while the host of its servers fails. Each fault has a region of its own, and all run at once.
+//! What a client suffers while the host of its servers fails, or all agents do. Each fault has a region of its own, and all run at once.
 
+mod all_agents;
 pub mod rehearsed;
 
 use std::io;
@@ -10,7 +11,10 @@ use tests::wait::pause;
 use tests::workloads::calls::Call;
 use tests::{Lab, seconds};
 
+use self::all_agents::AgentsFault;
 use crate::report::Row;
+
+pub const PARTS: [&str; 2] = ["victim", "agents"];
 
 /// A call that takes this long has waited for the victim.
 const SLOW: Duration = Duration::from_secs(1);
@@ -48,9 +52,13 @@ pub fn measure() -> io::Result<Vec<Row>> {
 
     std::thread::scope(|scope| {
         let mut runs = Vec::new();
-        for case in &cases {
+        for case in cases.iter().filter(|_| is_wanted("victim")) {
             runs.push(scope.spawn(|| run(case)));
             // The start of one region must not slow down that of the next.
+            pause(seconds(5));
+        }
+        for fault in AgentsFault::ALL.into_iter().filter(|_| is_wanted("agents")) {
+            runs.push(scope.spawn(move || all_agents::run(fault, seconds(60 * minutes.min(10)))));
             pause(seconds(5));
         }
 
@@ -78,12 +86,7 @@ fn run(case: &FaultCase) -> Vec<Row> {
     let calls = caller.stop();
 
     let Some(target_s) = case.avoided_within_s else {
-        let control = region.db.attached.address.to_string();
-        let (by_address, by_name): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.to == control);
-        return vec![
-            failures(&format!("{}, by name", case.name), &by_name),
-            failures(&format!("{}, by address", case.name), &by_address),
-        ];
+        return failures_by_name_and_address(case.name, &region, calls);
     };
 
     let mut rows = Vec::new();
@@ -95,6 +98,19 @@ fn run(case: &FaultCase) -> Vec<Row> {
         rows.push(Row::figure(metric, "s", last.as_secs_f64()).at_most(target_s));
     }
     rows
+}
+
+fn is_wanted(part: &str) -> bool {
+    std::env::var("PART").ok().is_none_or(|only| only == part)
+}
+
+fn failures_by_name_and_address(fault: &str, region: &VictimRegion, calls: Vec<Call>) -> Vec<Row> {
+    let control = region.db.attached.address.to_string();
+    let (by_address, by_name): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.to == control);
+    vec![
+        failures(&format!("{fault}, by name"), &by_name),
+        failures(&format!("{fault}, by address"), &by_address),
+    ]
 }
 
 /// Counts the failed calls, and prints the first few.

@@ -99,7 +99,19 @@ fn in_network(kind: usize, size: usize) -> io::Result<Vec<Row>> {
     let empty_mb = scene.memory_mb()?;
     [1; 3].into_iter().chain([0; 13]).try_for_each(|host| scene.attach(host).map(drop))?;
     let local = cost_rows(format!("{at}: attach"), scene.attaches(0)?);
-    Ok(local.into_iter().chain(remote_rows(&mut scene, &at, empty_mb)?).collect())
+    let mut rows = Vec::from(local);
+    rows.extend(remote_rows(&mut scene, &at, empty_mb)?);
+
+    // Earlier releases answer nothing without an agent.
+    if env::var_os("WARREN_BIN").is_none() {
+        let cost = scene.stand_in()?;
+        rows.push(Row::millis(format!("{at}: the engine's first answer"), ms(cost.first_answer)));
+        rows.push(Row::figure(format!("{at}: memory, saved names"), "MB", cost.saved_mb));
+        rows.push(
+            Row::figure(format!("{at}: more memory, the engine answers"), "MB", cost.engine_mb).at_most(10.0),
+        );
+    }
+    Ok(rows)
 }
 
 /// Attaches `MEMBERS` in a row, until one fails. With `BUSY=1`, another process keeps a core busy.

@@ -68,7 +68,7 @@ pub struct VictimRegion {
     pub victim: Host,
     /// The host of the other `web`.
     pub spare: Host,
-    _bystanders: [Host; 2],
+    bystanders: [Host; 2],
 }
 
 impl VictimRegion {
@@ -93,9 +93,14 @@ impl VictimRegion {
         }
 
         let region =
-            VictimRegion { client, db, _others: others, near, victim, spare, _bystanders: [fourth, fifth] };
+            VictimRegion { client, db, _others: others, near, victim, spare, bystanders: [fourth, fifth] };
         region.wait_until_healthy();
         region
+    }
+
+    /// All hosts, the client's first.
+    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
+        [&self.near, &self.spare, &self.victim].into_iter().chain(&self.bystanders)
     }
 
     /// Calls each name four times a second, and as a control the address of `db`.

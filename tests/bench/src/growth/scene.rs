@@ -3,8 +3,10 @@
 use std::time::Duration;
 use std::{fs, io};
 
+use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tests::checks::cost;
+use tests::ids::ZONE;
 use tests::wait::{eventually, pause, seconds, timed, want};
 use tests::{Container, Host, Lab, lab};
 
@@ -23,6 +25,14 @@ const AFTERMATH: Duration = Duration::from_millis(300);
 pub struct ChangeCost {
     pub ms: f64,
     pub cpu_ms: f64,
+}
+
+/// What it costs that the engine answers in the agent's place.
+pub struct StandInCost {
+    pub first_answer: Duration,
+    pub saved_mb: f64,
+    /// How far its peak lies above its memory beside an agent.
+    pub engine_mb: f64,
 }
 
 pub struct GrowthScene {
@@ -104,6 +114,29 @@ impl GrowthScene {
             undo(self)?;
         }
         Ok(ChangeCost { ms: Samples::new(took).p50(), cpu_ms: Samples::new(used).p50() })
+    }
+
+    /// Kills the first host's agent, and looks a name up there.
+    pub fn stand_in(&self) -> io::Result<StandInCost> {
+        let engine = self.hosts[0].engine_pid().ok_or_else(|| io::Error::other("no engine runs"))?;
+        let before_mb = cost::resident_mb(engine)?;
+        let name = format!("1.web.{}.{}.{ZONE}", stub_hosts::app(1), stub_hosts::network(0));
+
+        self.hosts[0].kill_agent();
+        let (reply, first_answer) = timed(|| self.members[0][0].lookup(&name, RecordType::A));
+        if reply?.addresses.is_empty() {
+            return Err(io::Error::other(format!("{name} does not resolve")));
+        }
+
+        let mut saved_bytes = 0;
+        for descriptor in fs::read_dir(format!("/proc/{engine}/fd"))? {
+            let path = descriptor?.path();
+            if fs::read_link(&path).is_ok_and(|file| file.to_string_lossy().contains("warren-names")) {
+                saved_bytes += fs::metadata(&path)?.len();
+            }
+        }
+        let saved_mb = saved_bytes as f64 / 1024.0 / 1024.0;
+        Ok(StandInCost { first_answer, saved_mb, engine_mb: cost::peak_mb(engine)? - before_mb })
     }
 
     /// The memory of the first host's agent, of its engine, and of the machine's kernel.
