@@ -151,7 +151,7 @@ fn names_follow_the_networks_of_a_running_container() {
 }
 
 #[test]
-fn docker_answers_while_the_agent_is_down_unless_forwarding_is_off() {
+fn docker_answers_while_agent_and_engine_are_down_unless_forwarding_is_off() {
     let shop = Shop::new("dns-alone");
     let host = &shop.hosts[0];
     host.warren(&["network", "create", "bank"]).ok();
@@ -169,24 +169,11 @@ fn docker_answers_while_the_agent_is_down_unless_forwarding_is_off() {
     eventually(seconds(20), "no path forwards queries", || want(leaks() == [false; 3], leaks()));
     assert_eq!(dig(&vault, "+tcp vault"), shop.address("vault", "second"));
 
-    host.stop_agent();
-    std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| dig(&client, "web"));
-        eventually(seconds(5), "the query waits in the socket", || {
-            let socket = client.run("ss -Hlun src 127.0.0.11:61053");
-            want(socket.split_whitespace().nth(1).is_some_and(|queued| queued != "0"), socket)
-        });
-        host.start_agent();
-        assert_eq!(waiting.join().unwrap(), shop.web_address);
-    });
-
-    host.signal_agent(rustix::process::Signal::STOP);
-    let found = dig(&client, &format!("+time=1 +tries=12 {PUBLIC_NAME}"));
-    host.signal_agent(rustix::process::Signal::CONT);
-    assert!(found.contains(PUBLIC_ADDRESS), "Docker answers for an agent that hangs: {found}");
-    wait_for_answer(&client, "web", &shop.web_address);
-
     host.kill_agent();
+    wait_for_answer(&vault, "vault.bank.internal", &shop.address("vault", "second"));
+    assert_eq!(leaks(), [false; 3], "the engine forwards no more than the agent");
+
+    host.kill_engine();
     assert!(
         dig(&client, &format!("+time=3 +tries=2 {PUBLIC_NAME}")).contains(PUBLIC_ADDRESS),
         "one retry is enough"

@@ -1,27 +1,18 @@
-//! Podman containers resolve private names without `--dns`, and public names even while the agent is down.
+//! Podman containers resolve private names without `--dns`, and public names even while agent and engine are down.
 
-use std::process::{Child, Stdio};
-use std::{fs, thread};
+use std::thread;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tests::programs::docker::IMAGE;
 use tests::programs::podman::Podman;
 use tests::{Container, Host, Lab, eventually, patience, process, seconds, wait, want};
 
-const PUBLIC_ADDRESS: &str = "192.0.2.80";
-/// The client is built twice: musl queries all name servers at once, and glibc queries them in order.
-const COMPILERS: [&str; 2] = ["musl-gcc", "cc"];
-
-/// Assigns the name server addresses in this machine's resolv.conf to the test host, so that dnsmasq gets the queries.
-const ADD_NAME_SERVER_ADDRESSES: &str = "
-for server in $(cat /etc/resolv.conf /run/systemd/resolve/resolv.conf | sed -n 's/^nameserver//p'); do
-  ip address replace $server dev lo
-done";
+use super::libc::{COMPILERS, PUBLIC_ADDRESS, PublicServer, build_clients};
 
 /// A host with Podman, a name server for public names, and the app `web` in the network `shop`.
 struct PodmanHost {
     podman: Podman,
-    name_servers: Vec<Child>,
+    _public: PublicServer,
     web_address: String,
     _web: Container,
     host: Host,
@@ -30,20 +21,13 @@ struct PodmanHost {
 
 impl PodmanHost {
     fn new(name: &str) -> PodmanHost {
-        process::need(&["dnsmasq", "musl-gcc", "cc"]);
         let lab = Lab::new(name);
         let host = lab.region(&["a"]).remove(0);
-        host.run("sh", &["-c", ADD_NAME_SERVER_ADDRESSES]);
-        let clients = host.dir().join("clients").display().to_string();
-        fs::create_dir(&clients).unwrap();
-        for compiler in COMPILERS {
-            let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/dns/clients/stub.c");
-            host.run(compiler, &["-static", source, "-o", &format!("{clients}/{compiler}")]).ok();
-        }
-        let name_servers = vec![dnsmasq(&host, "--interface=lo", "example.org")];
+        build_clients(&host);
+        let _public = PublicServer::of_host(&host, "example.org");
         let (podman, web) = (Podman::new(&host), host.container("web"));
         let web_address = web.join("shop", "web", "web").address.to_string();
-        PodmanHost { podman, name_servers, web_address, _web: web, host, _lab: lab }
+        PodmanHost { podman, _public, web_address, _web: web, host, _lab: lab }
     }
 
     #[track_caller]
@@ -79,29 +63,11 @@ impl PodmanHost {
     }
 }
 
-impl Drop for PodmanHost {
-    fn drop(&mut self) {
-        for server in &mut self.name_servers {
-            let _ = server.kill();
-            let _ = server.wait();
-        }
-    }
-}
-
-/// Starts a name server that resolves a single name.
-fn dnsmasq(host: &Host, listen: &str, name: &str) -> Child {
-    let mut dnsmasq = host.netns().command("dnsmasq");
-    dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/"]);
-    dnsmasq.args(["--bind-interfaces", listen]);
-    dnsmasq.arg(format!("--host-record={name},{PUBLIC_ADDRESS}")).stderr(Stdio::null());
-    process::spawn(dnsmasq).unwrap()
-}
-
 #[test]
-fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
+fn public_names_resolve_without_agent_and_engine_and_do_not_hide_private_ones() {
     let shop = PodmanHost::new("podman-alone");
     let (host, mut containers) = (&shop.host, vec!["hook"]);
-    // A shorter DNS timeout speeds up the part of the test in which the agent hangs.
+    // A shorter DNS timeout speeds up the part of the test in which both hang.
     shop.start("hook", "--annotation warren.network=shop --dns-option timeout:3");
     if let Err(reason) = shop.podman.has_plugins() {
         process::left_out("podman_dns (public names, as a network)", &reason);
@@ -115,9 +81,12 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
     resolves_private();
     resolves_public(1);
 
+    let engine = host.engine_pid().and_then(Pid::from_raw).unwrap();
     host.signal_agent(Signal::STOP);
+    kill_process(engine, Signal::STOP).unwrap();
     resolves_public(1);
-    host.kill_agent();
+    kill_process(engine, Signal::CONT).unwrap();
+    host.kill_all();
     resolves_public(1);
     let ((), took) = wait::timed(|| resolves_public(10));
     assert!(took < patience(seconds(15)), "lookups wait for a timeout: {took:?}");
@@ -141,11 +110,9 @@ fn public_names_resolve_without_an_agent_and_do_not_hide_private_ones() {
 
 #[test]
 fn a_container_keeps_the_names_of_its_own_name_server() {
-    let mut shop = PodmanHost::new("podman-own");
+    let shop = PodmanHost::new("podman-own");
     let address = "203.0.113.53";
-    shop.host.netns().run("ip link add corp up type bridge");
-    shop.host.netns().run(&format!("ip address add {address} dev corp"));
-    shop.name_servers.push(dnsmasq(&shop.host, &format!("--listen-address={address}"), "wiki.corp"));
+    let _own = PublicServer::at(&shop.host, address, "wiki.corp");
     shop.start("one", &format!("--annotation warren.network=shop --dns {address}"));
     shop.resolves(&["one"], 20, "wiki.corp", PUBLIC_ADDRESS);
 }

@@ -100,12 +100,19 @@ fn docker_containers_with_userns_remap_are_full_members() {
             want(is_expected(&found), found)
         });
     };
-    // Docker's resolver answers while the agent is down.
+    // The engine answers while the agent is down, for longer than the redirect's lease. Without both, Docker does.
     host.kill_agent();
+    tests::wait::pause(seconds(11));
+    for transport in ["+notcp", "+tcp"] {
+        assert_eq!(dig(&client, &format!("@127.0.0.11 {transport} web")), shop.web_address);
+        assert_eq!(dig(&client, &format!("@127.0.0.11 {transport} example.org")), PUBLIC_ADDRESS);
+    }
+    host.restart_agent();
+    host.assert_nothing_written();
+    host.kill_all();
     wait_for("example.org", &|found| found == PUBLIC_ADDRESS);
     host.restart_agent();
     wait_for("web", &|found| found == shop.web_address);
-    host.assert_nothing_written();
     host.warren(&["network", "update", "shop", "--forward", "off"]).ok();
     wait_for("example.org", &str::is_empty);
     assert_eq!(dig(&client, "@127.0.0.11 web"), shop.web_address);

@@ -59,6 +59,11 @@ mod v0_9_0 {
     fn a_guest_reaches_an_old_host_and_outlasts_a_rollback() {
         upgrade::guests::visit_beside(Release::V0_9_0);
     }
+
+    #[test]
+    fn only_a_new_engine_stands_in_and_only_for_a_new_agent() {
+        crate::dns::stand_in::handover::mix_with(&Release::V0_9_0.binary());
+    }
 }
 
 mod v0_8_0 {
