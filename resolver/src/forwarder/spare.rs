@@ -21,6 +21,8 @@ use crate::netns;
 
 /// How many TCP queries the host forwards at once, for each address family.
 const HOST_STREAMS: usize = 3;
+/// Queries to a dead neighbour stay in the send buffer for seconds, and would fill one of the default size.
+const BUFFER_BYTES: usize = 1 << 20;
 const DNS_PORT: u16 = 53;
 
 /// The spare sockets of one namespace.
@@ -234,6 +236,10 @@ fn open_family(domain: Domain, streams: usize, ports: &[u16]) -> io::Result<Vec<
 fn open(domain: Domain, kind: Type, ports: &[u16]) -> io::Result<OwnedFd> {
     let socket = Socket::new(domain, kind.nonblocking(), None)?;
     setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+    if kind == Type::DGRAM {
+        socket.set_send_buffer_size(BUFFER_BYTES)?;
+        socket.set_recv_buffer_size(BUFFER_BYTES)?;
+    }
     hear_only(&socket, ports)?;
     Ok(socket.into())
 }
