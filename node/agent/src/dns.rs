@@ -25,6 +25,7 @@ mod zones;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddrV4;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -279,8 +280,10 @@ impl DnsService {
             (_, false) => Forwarder::none(),
             (Some(upstreams), true) => Forwarder::new(watch::channel(upstreams.clone()).1),
             (None, true) => {
-                let (write, read) = watch::channel(Vec::new());
-                tokio::spawn(resolver::watch_upstreams("/etc/resolv.conf".into(), write));
+                // The first queries may be waiting already. The watch reports an error.
+                let file = Path::new("/etc/resolv.conf");
+                let (write, read) = watch::channel(resolver::system_upstreams(file).unwrap_or_default());
+                tokio::spawn(resolver::watch_upstreams(file.into(), write));
                 let host_names = watch::Sender::default();
                 let forwarder = Forwarder::new(read).correcting(host_names.subscribe());
                 tokio::spawn(resolver::watch_host_names(host_names));
@@ -550,6 +553,11 @@ impl DnsService {
         SavedServer { domain: self.dns.zone.clone(), address: self.dns.listen, host_servers }
     }
 
+    fn stop_serving(&mut self, cookie: u64) {
+        self.containers.remove(&cookie);
+        self.note_unsaved(cookie);
+    }
+
     fn note_unsaved(&mut self, cookie: u64) {
         if let Some(saver) = &mut self.saver {
             saver.note_container(cookie);
@@ -584,7 +592,7 @@ impl DnsService {
                 && entry.resolv_conf.is_some()
                 && self.adopt_resolv_conf(entry, forward).is_ok()
             {
-                self.containers.remove(&cookie);
+                self.stop_serving(cookie);
             }
         }
     }
@@ -607,8 +615,7 @@ impl DnsService {
         let gone =
             Vec::from_iter(self.containers.keys().copied().filter(|cookie| !wanted.contains_key(cookie)));
         for cookie in gone {
-            self.containers.remove(&cookie);
-            self.note_unsaved(cookie);
+            self.stop_serving(cookie);
         }
         self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
         self.faults.retain(|cookie| wanted.contains_key(cookie));
@@ -626,7 +633,7 @@ impl DnsService {
             // The resolv.conf of a recovered pod is found only later.
             let lacks_file = self.containers.get(&cookie).is_some_and(|container| !container.has_resolv_conf);
             if lacks_file && entry.placement.is_some() && entry.resolv_conf.is_some() {
-                self.containers.remove(&cookie);
+                self.stop_serving(cookie);
             }
             if !self.containers.contains_key(&cookie) {
                 if entry.state == MemberState::Ready {
