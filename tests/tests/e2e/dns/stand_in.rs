@@ -7,6 +7,8 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tests::clients::traffic::ask_tcp;
@@ -229,6 +231,43 @@ fn a_cni_container_calls_by_name_without_an_agent() {
     assert!(engine.contains("CapEff:\t0000000000000000"), "{engine}");
 }
 
+/// aardvark-dns 485: resolv.conf is read once. aardvark-dns 605: one query for each connection. Technitium 2078: bursts.
+#[test]
+fn the_engine_forwards_to_the_hosts_latest_name_server() {
+    let lab = Lab::new("stand-latest");
+    let file = lab.dir().join("resolv.conf");
+    fs::write(&file, "nameserver 127.0.0.9\n").unwrap();
+    // This covers the file only for this process and its children.
+    rustix::mount::mount_bind(&file, "/etc/resolv.conf").unwrap();
+    let hosts = lab.region(&["a"]);
+    let host = &hosts[0];
+    let _own = PublicServer::at(host, OWN_SERVER, OWN_NAME);
+    let client = CalledApp::start(host, "client", &[]);
+    let netns = client.container.netns();
+
+    fs::write(&file, format!("nameserver {OWN_SERVER}\n")).unwrap();
+    eventually(seconds(20), "the agent asks the new server", || {
+        let found = dig(netns, &format!("@127.240.0.53 {OWN_NAME}"));
+        want(found == PUBLIC_ADDRESS, found)
+    });
+    // The agent saves it at its next tick.
+    wait::pause(tests::patience(seconds(2)));
+    host.kill_agent();
+
+    let twice = dig(netns, &format!("@127.240.0.53 +tcp +keepopen {OWN_NAME} {OWN_NAME}"));
+    assert_eq!(twice, format!("{PUBLIC_ADDRESS}\n{PUBLIC_ADDRESS}"));
+
+    std::thread::scope(|scope| {
+        for number in 0..50 {
+            let container = &client.container;
+            scope.spawn(move || {
+                let reply = container.lookup(&format!("name-{number}.corp"), RecordType::A).unwrap();
+                assert_eq!(reply.code, ResponseCode::NXDomain);
+            });
+        }
+    });
+}
+
 #[test]
 fn podmans_containers_call_by_name_without_an_agent() {
     let lab = Lab::new("stand-podman");
@@ -255,8 +294,12 @@ fn dockers_containers_call_by_name_without_an_agent_and_keep_dockers_names() {
     let hosts = ["a", "b"].map(|name| lab.host(name));
     let docker = Docker::start(&hosts[0]);
     let shop = Shop::start(lab, hosts);
+    // It must end before the agents do.
     let docker = docker;
     let host = &shop.hosts[0];
+    docker.stop_daemon();
+    docker.set_live_restore(true);
+    docker.start_daemon();
 
     docker.network("net", "shop", &[]);
     docker.run(&words("network create --subnet 172.30.0.0/24 other")).ok();
@@ -284,6 +327,17 @@ fn dockers_containers_call_by_name_without_an_agent_and_keep_dockers_names() {
         want(found == "172.30.0.9", found)
     });
     assert_eq!(dig(&both, "@127.0.0.11 web.shop.internal"), private);
+
+    // moby 45646: a restarted Docker has its resolver on another port.
+    docker.kill_daemon();
+    assert_eq!(shop.call_all(&client), Ok(()));
+    host.restart_agent();
+    docker.start_daemon();
+    host.kill_agent();
+    eventually(seconds(20), "Docker's new resolver is asked", || {
+        let found = dig(&client.netns, &format!("@127.0.0.11 {OWN_NAME}"));
+        want(found == PUBLIC_ADDRESS, found)
+    });
 
     let engine = host.engine_pid().unwrap();
     signal_engine(engine, Signal::STOP);

@@ -98,6 +98,29 @@ fn docker_works_while_the_agent_cannot_start() {
     assert_cause_is_shown(&server, Breakage::MistypedKey);
 }
 
+/// cilium 21059, 16364: no lookup works while the agent restarts.
+#[test]
+fn names_resolve_in_the_engines_sandbox_while_the_agent_cannot_start() {
+    let lab = Lab::new("sandbox");
+    let a = lone_host(&lab);
+    let mut b = with_binary(&lab, 2, None);
+    join(&a, &b, "");
+    b.serve("far", "private");
+    b.reaches("far", "web");
+
+    Breakage::MistypedKey.cause(&b);
+    b.run("systemctl restart warren").refused(1, &[]);
+    // Longer than the redirect's lease.
+    tests::wait::pause(seconds(11));
+    b.run("docker exec far timeout 3 wget -qO- http://web").ok();
+    b.run("! journalctl -u warren-engine | grep 'ERROR\\|WARN'").ok();
+
+    // After a reboot, the engine has no names.
+    b.shut_down();
+    b.boot();
+    b.run("! journalctl -b -u warren-engine | grep 'answering DNS'").ok();
+}
+
 /// coreos/bugs 1088: a daemon starts before the disk with its state.
 #[test]
 fn the_agent_waits_for_its_disk_and_docker_does_not() {
