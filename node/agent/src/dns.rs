@@ -1,5 +1,6 @@
 //! The name service: a zone for each network with members on this host, and a listener for each container.
 
+mod container;
 mod engine_store;
 mod faults;
 mod fd_names;
@@ -38,19 +39,17 @@ use node_state::error::{Error, ErrorKind};
 use node_state::host::allocation::{ChangedNetworks, Ledger};
 use node_state::host::model::{Entry, Journal};
 use node_state::host::projection::HiddenNames;
-use resolver::{
-    Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, ServerList, Sockets, Zone,
-};
+use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
 use tokio::runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::container::{ServedContainer, Visible};
 pub use self::faults::DnsFaults;
 use self::faults::SetupStep;
 pub use self::fd_store::FdStore;
 pub use self::findings::busy_networks;
 use self::inherited::InheritedZones;
-use self::missing_names::AskingApp;
 pub use self::missing_names::MissingNames;
 use self::name_servers::ServerOrder;
 pub use self::namespaces::NamespaceNames;
@@ -58,7 +57,7 @@ use self::redirect::Redirect;
 use self::resolv_conf::{ResolvConfs, ResolverSettings};
 pub use self::resolv_conf::{fallbacks, remove_name_server};
 pub use self::saved::SavedNames;
-use self::saved::{SavedContainer, SavedServer};
+use self::saved::SavedServer;
 pub use self::saver::NameStore;
 use self::saver::{CurrentNames, NameSaver};
 pub use self::stable::{ReachableNames, StableScope};
@@ -158,119 +157,10 @@ pub struct DnsService {
     retry_at: Instant,
 }
 
-struct ServedContainer {
-    visible: Visible,
-    has_resolv_conf: bool,
-    /// What that file says.
-    settings: Option<ResolverSettings>,
-    scope: watch::Sender<Arc<Scope>>,
-    // Dropped when the container leaves its last network, because an open socket keeps its namespace alive.
-    _listener: Option<Listener>,
-}
-
 /// What follows from a container's resolv.conf.
 struct AdoptedFile {
     forwarder: Forwarder,
     settings: ResolverSettings,
-}
-
-impl ServedContainer {
-    /// The agent carries a guest's packets, so the engine need not answer it.
-    fn is_saved(&self) -> bool {
-        self.visible.guest_domains.is_none()
-    }
-
-    fn has_new_settings(&self) -> bool {
-        self.settings.as_ref().is_some_and(ResolverSettings::has_changed)
-    }
-
-    fn saved(&self, dns: &Dns) -> SavedContainer {
-        let Visible {
-            networks,
-            forward,
-            project,
-            namespace,
-            namespace_names,
-            hidden,
-            stable,
-            guest_domains: _,
-            asking: _,
-        } = &self.visible;
-        let mut saved = SavedContainer {
-            networks: networks.clone(),
-            forward: dns.forward && *forward,
-            project: project.as_ref().map(ToString::to_string),
-            namespace: namespace.clone(),
-            namespace_names: namespace_names.iter().map(ToString::to_string).collect(),
-            hidden: hidden.iter().map(ToString::to_string).collect(),
-            balanced: stable.balanced_networks(),
-            own_names: stable.own_names(),
-            own_servers: ServerList::default(),
-            search_domains: Vec::new(),
-        };
-        if let Some(settings) = &self.settings {
-            saved.own_servers = ServerList(settings.upstreams.borrow().clone());
-            saved.search_domains = settings.search_domains.borrow().clone();
-        }
-        saved
-    }
-}
-
-/// The names that a container can resolve.
-#[derive(PartialEq)]
-struct Visible {
-    networks: BTreeSet<NetworkId>,
-    /// Whether other names are forwarded. Each network of the container has to allow it.
-    forward: bool,
-    /// For a guest, the public domains that its device may search.
-    guest_domains: Option<BTreeSet<String>>,
-    project: Option<Name>,
-    namespace: Option<String>,
-    namespace_names: BTreeSet<Name>,
-    /// Short names that do not resolve to other projects' members.
-    hidden: BTreeSet<Name>,
-    stable: StableScope,
-    asking: Option<AskingApp>,
-}
-
-impl Visible {
-    fn of(entry: &Entry, dns: &DnsService) -> Visible {
-        let mut visible = Visible {
-            networks: BTreeSet::new(),
-            forward: true,
-            guest_domains: None,
-            project: None,
-            namespace: None,
-            namespace_names: BTreeSet::new(),
-            hidden: BTreeSet::new(),
-            stable: StableScope::default(),
-            asking: AskingApp::of(entry),
-        };
-        visible.add(entry, dns);
-        visible
-    }
-
-    fn add(&mut self, entry: &Entry, dns: &DnsService) {
-        self.networks.insert(entry.network);
-        self.project = self.project.take().or_else(|| entry.discovery.project.clone());
-        self.namespace = self.namespace.take().or_else(|| entry.namespace().map(str::to_owned));
-        self.forward &= entry.resolves_public_names();
-        if entry.discovery.guest {
-            self.guest_domains.get_or_insert_default().extend(entry.claim.domains().map(ToString::to_string));
-        }
-        self.hidden.extend(dns.hidden.for_member(entry));
-        self.namespace_names.extend(dns.namespaces.for_member(entry));
-        self.stable.add(entry, &dns.reachable);
-    }
-
-    /// A guest's file keeps the domains that its networks no longer list.
-    fn add_domains_of_file(&mut self, entry: &Entry, journal: &Journal) {
-        if let Some(domains) = &mut self.guest_domains
-            && let Some(guest) = journal.host.guests().find(|guest| guest.name == entry.process)
-        {
-            domains.extend(guest.networks.iter().flat_map(|network| network.domains.clone()));
-        }
-    }
 }
 
 impl DnsService {

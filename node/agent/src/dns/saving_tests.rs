@@ -6,9 +6,9 @@ use gossip::Liveness;
 use gossip::view::RecordSource;
 use node_state::host::projection::fixtures::{entry, pn, view};
 use parking_lot::Mutex;
-use resolver::{Preference, PublishedPort, StableZone, ZoneMember};
+use resolver::{Preference, PublishedPort, ServerList, StableZone, ZoneMember};
 
-use super::saved::{ChangeBatch, SavedChange, ZoneSettings};
+use super::saved::{ChangeBatch, SavedChange, SavedContainer, ZoneSettings};
 use super::*;
 
 /// Opens no sockets, and keeps the log in memory.
