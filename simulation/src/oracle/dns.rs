@@ -168,6 +168,24 @@ impl NameCandidate<'_> {
         self.record.discovery.drained || self.record.discovery.stopping
     }
 
+    fn is_healthy(&self) -> bool {
+        !self.record.discovery.starting && !self.record.discovery.unhealthy
+    }
+
+    fn is_new_takeover(&self) -> bool {
+        let is_starting = self.record.discovery.starting && !self.is_leaving();
+        self.record.discovery.takeover
+            && self.reach != Reach::Down
+            && (is_starting || self.record.state == MemberState::Joining)
+    }
+
+    fn was_displaced_by(&self, holder: &NameCandidate<'_>) -> bool {
+        self.id != holder.id
+            && self.holds_address
+            && (self.is_healthy() || self.is_leaving())
+            && (self.reach == Reach::WithoutAgent || !self.record.discovery.takeover)
+    }
+
     fn rank(&self) -> NameRank {
         NameRank::of(self.reach, self.is_leaving() || self.record.discovery.unhealthy)
     }
@@ -227,18 +245,27 @@ fn listed_members(members: &[NameCandidate<'_>]) -> Vec<ListedMember> {
             .or_default()
             .push(member);
     }
-    let numbered = BTreeSet::from_iter(claimants.into_values().filter_map(numbered_member));
+    let numbered = BTreeMap::from_iter(
+        claimants.into_iter().filter_map(|(ordinal, claimants)| Some((ordinal, numbered_member(claimants)?))),
+    );
 
     let mut listed = Vec::new();
     for member in members.iter().filter(|member| member.is_up() && member.holds_address) {
+        let record = member.record;
+        let named = numbered.get(&(member.network, record.app, &record.process_type, record.ordinal));
+        let mut rank = member.rank();
+        if member.is_new_takeover() && named.is_some_and(|named| named.reach == Reach::WithoutAgent) {
+            rank = rank.min(NameRank::WithoutAgent);
+        }
+
         listed.push(ListedMember {
             network: member.network,
             host: member.host.clone(),
             address: member.record.address,
             app: member.record.app.to_string(),
             process_type: member.record.process_type.to_string(),
-            ordinal: member.record.ordinal.filter(|_| numbered.contains(member.id)),
-            rank: member.rank(),
+            ordinal: record.ordinal.filter(|_| named.is_some_and(|named| named.id == member.id)),
+            rank,
         });
     }
     listed
@@ -254,18 +281,29 @@ fn names_of_listed(members: &[ListedMember]) -> BTreeMap<NetworkId, Names> {
     all.into_iter().map(|(network, ranks)| (network, ranks.into_values().flatten().collect())).collect()
 }
 
-/// The oldest claimant of an ordinal has its name, until it leaves and another one takes over.
-fn numbered_member<'r>(mut claimants: Vec<&NameCandidate<'r>>) -> Option<&'r MemberId> {
+/// The oldest claimant of an ordinal has its name, until it leaves or loses its agent, and another one takes over. A takeover
+/// that has displaced a claimant leaves the name to that one until it serves.
+fn numbered_member<'c, 'r>(mut claimants: Vec<&'c NameCandidate<'r>>) -> Option<&'c NameCandidate<'r>> {
     claimants.sort_by_key(|member| (member.record.counter, member.host, member.id));
-    let holder = claimants.first()?.id;
-    claimants.retain(|member| member.is_up() && (member.id == holder || member.record.discovery.takeover));
+    let holder = *claimants.first()?;
+    claimants.retain(|member| member.is_up());
 
-    let serving = claimants.iter().find(|member| {
-        let flags = &member.record.discovery;
-        !member.is_leaving() && (member.id == holder || !(flags.starting || flags.unhealthy))
+    let is_early = holder.is_new_takeover() && claimants.iter().any(|member| member.was_displaced_by(holder));
+    claimants.retain(|member| {
+        member.id == holder.id
+            || member.record.discovery.takeover
+            || (is_early && member.was_displaced_by(holder))
+    });
+
+    let mut serving = claimants.clone();
+    serving.retain(|member| {
+        !member.is_leaving() && (member.is_healthy() || (member.id == holder.id && !is_early))
+    });
+    let with_agent = serving.iter().find(|member| {
+        member.reach == Reach::Normal || (member.reach == Reach::Blocked && member.id == holder.id)
     });
     let leaving = claimants.iter().find(|member| member.is_leaving());
-    serving.or(leaving).or(claimants.first()).map(|member| member.id)
+    with_agent.or(serving.first()).or(leaving).or(claimants.first()).copied()
 }
 
 fn add_names(names: &mut Names, member: &ListedMember) {

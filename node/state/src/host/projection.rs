@@ -7,6 +7,7 @@ mod display_names;
 mod filtering;
 mod hidden_names;
 mod network;
+mod numbered_name;
 mod reach;
 mod readiness;
 mod stable_name;
@@ -20,10 +21,11 @@ pub use self::hidden_names::HiddenNames;
 pub use self::network::{
     Inputs, NetworkUpdate, PeerRecords, ProjectedNetwork, project_network, update_network,
 };
+pub use self::numbered_name::has_numbered_name;
 pub use self::reach::HostReach;
 pub use self::readiness::{ListedFlags, Readiness};
 pub use self::stable_name::StableName;
-pub use self::zone::{fingerprint, has_numbered_name, host_of_member, serial, zone_member};
+pub use self::zone::{fingerprint, host_of_member, serial, zone_member};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};

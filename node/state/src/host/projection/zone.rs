@@ -11,10 +11,10 @@ use gossip::record::MemberRecord;
 use resolver::{Preference, TxtRecord, ZoneMember};
 
 use super::network::held;
+use super::numbered_name::{has_numbered_name, replaces_member_without_agent};
 use super::readiness::Readiness;
 use super::{HostReach, address6_of};
-use crate::host::allocation::ledger::ClaimState;
-use crate::host::allocation::{Claim, Ledger, MemberKey};
+use crate::host::allocation::{Ledger, MemberKey};
 
 /// The member to publish in DNS for an address, if it has a holder that belongs there.
 pub fn zone_member(
@@ -34,6 +34,10 @@ pub fn zone_member(
             Preference::Unhealthy
         }
         _ if reach == HostReach::WithoutAgent => Preference::WithoutAgent,
+        // The app's name must not lose the container that serves for one that does not listen yet.
+        Readiness::Starting if replaces_member_without_agent(view, ledger, network, record) => {
+            Preference::WithoutAgent
+        }
         // The replicas of a database find each other by name before any of them is ready.
         Readiness::Starting | Readiness::Serving => Preference::Normal,
     };
@@ -64,31 +68,6 @@ pub fn zone_member(
         txt: txt_record(&key, record),
         suspect: matches!(host.liveness, Liveness::Suspect | Liveness::Dead),
     })
-}
-
-/// Whether a name such as `1.web` leads to this member. It leads to the ordinal's holder, unless that is leaving and another
-/// member is ready to take over.
-pub fn has_numbered_name(view: &View, ledger: &Ledger, key: &MemberKey, record: &MemberRecord) -> bool {
-    let Some(ordinal) = record.ordinal else { return false };
-    let claims = ledger.claims(key.network).ordinal_claims(record.app, &record.process_type, ordinal);
-    let live = claims.iter().filter(|claim| claim.state == ClaimState::Live);
-    let candidates = live.enumerate().filter(|(place, claim)| *place == 0 || claim.is_takeover);
-
-    let best = candidates.min_by_key(|(place, claim)| match readiness_of(view, key.network, claim) {
-        Readiness::Serving => 0,
-        // A holder that fails one health check keeps its number.
-        Readiness::Starting | Readiness::Pending | Readiness::Unhealthy if *place == 0 => 0,
-        Readiness::Drained | Readiness::Stopping => 1,
-        Readiness::Starting | Readiness::Pending | Readiness::Unhealthy => 2,
-        Readiness::Released | Readiness::HostDown | Readiness::HostDrained | Readiness::Joining => 3,
-    });
-    best.is_none_or(|(_, claim)| claim.host == key.host && claim.member == key.member)
-}
-
-fn readiness_of(view: &View, network: NetworkId, claim: &Claim) -> Readiness {
-    let Some(host) = view.hosts.get(&claim.host) else { return Readiness::HostDown };
-    let record = host.records.members.get(&(network, claim.member.clone()));
-    record.map_or(Readiness::Released, |record| Readiness::of(view, host, record))
 }
 
 /// The TXT record of a member: human-readable details.
