@@ -28,7 +28,7 @@ use axum::routing::post;
 use axum::{Json, Router};
 use node_api::{self as api, ApiState};
 use node_features::connections::{Limit, serve};
-use node_state::error::Error;
+use node_state::error::{Error, ErrorKind};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -48,6 +48,12 @@ const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// Docker must keep no idle connection. If it sent a call just as the agent closed one, it would repeat that call without its
 /// body, and the container would not start.
 const HEADERS: [(HeaderName, &str); 2] = [(header::CONTENT_TYPE, MEDIA_TYPE), (header::CONNECTION, "close")];
+
+/// Starts every error after which the same call may succeed. Docker stores the text with the container, where the agent
+/// finds it again.
+pub(crate) const UNAVAILABLE: &str = "warren is unavailable";
+/// The error for a call that an agent has taken with it.
+const INTERRUPTED: &str = "its agent restarted during this command";
 
 /// The plugin's server. It stops when dropped.
 pub struct Plugin {
@@ -163,9 +169,7 @@ async fn allow_removal(UrlPath(method): UrlPath<String>, _body: Bytes) -> Respon
         | "NetworkDriver.DeleteEndpoint"
         | "NetworkDriver.DeleteNetwork"
         | "IpamDriver.ReleaseAddress" => Ok(json!({})),
-        _ => {
-            fixed_answer(&method).ok_or_else(|| Error::unavailable("warren is being removed from this host"))
-        }
+        _ => fixed_answer(&method).ok_or_else(|| Error::unavailable("it is being removed from this host")),
     };
     respond(&method, answer)
 }
@@ -241,7 +245,12 @@ fn respond(method: &str, answer: Result<Value, Error>) -> Response {
 
 /// An error in the protocol's format. Docker shows the text to its user.
 fn error_response(method: &str, error: Error) -> Value {
-    let text = super::hints::Caller::Docker.reword(error).one_line();
+    let is_passing = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout);
+    let mut text = super::hints::Caller::Docker.reword(error).one_line();
+    if is_passing {
+        text = format!("{UNAVAILABLE}: {text}");
+    }
+
     tracing::warn!(method, "Docker plugin call failed: {text}");
     // The IPAM and network driver protocols use different names for the error field.
     if method.starts_with("IpamDriver.") { json!({ "Error": text }) } else { json!({ "Err": text }) }
@@ -250,8 +259,8 @@ fn error_response(method: &str, error: Error) -> Value {
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     if body.is_empty() {
         // Docker's retry has no body if the first attempt got no response.
-        let detail = "Docker sent an empty request, as it does after the agent was unavailable";
-        return Err(Error::invalid(detail).hint("try again"));
+        return Err(Error::unavailable(INTERRUPTED)
+            .hint("repeat the command; after `docker run --name NAME`, run `docker rm NAME` first"));
     }
     serde_json::from_slice(body).map_err(|error| Error::invalid(format!("invalid plugin request: {error}")))
 }

@@ -33,7 +33,7 @@ impl FromStr for PoolId {
     type Err = Error;
     fn from_str(text: &str) -> Result<PoolId, Error> {
         if text.is_empty() {
-            return Err(Error::unavailable(
+            return Err(Error::failed(
                 "Docker has started while warren was stopped, and has lost the network's subnet",
             )
             .hint("run `systemctl restart docker`"));
