@@ -42,6 +42,11 @@ impl Client {
         Client { socket, timeout: TIMEOUT, patience: Duration::ZERO }
     }
 
+    /// The agent's socket.
+    pub fn socket(&self) -> &std::path::Path {
+        &self.socket
+    }
+
     /// The agent's run directory, in which its socket is.
     pub fn run_dir(&self) -> PathBuf {
         self.socket.canonicalize().as_ref().unwrap_or(&self.socket).with_file_name("")

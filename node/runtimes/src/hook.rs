@@ -17,6 +17,7 @@ use node_state::text::printable;
 use serde::Deserialize;
 
 use super::hints::Caller;
+use super::missed_attaches::MissedAttach;
 use super::spelling;
 
 /// The hook's arguments.
@@ -127,8 +128,10 @@ fn handle(client: &Client, args: &HookArgs) -> Result<ExitCode, Error> {
         stable_name: name,
         ..AttachOptions::new(Netns::Pid { id: state.pid, inode: None })
     };
-    client.attach(&network, &state.unique_name(), &request)?;
-    Ok(ExitCode::SUCCESS)
+
+    let attached = client.attach(&network, &state.unique_name(), &request);
+    MissedAttach::new(client.socket(), &state.id).update(&attached);
+    attached.map(|_| ExitCode::SUCCESS)
 }
 
 /// Detaches the container. Succeeds even if the container was never attached.

@@ -11,6 +11,7 @@ pub mod docker;
 mod hints;
 pub mod hook;
 pub mod internal;
+pub mod missed_attaches;
 pub mod netavark;
 pub mod networks;
 pub mod orchestrators;

@@ -22,7 +22,9 @@ use node_state::host::projection;
 use serde_json::{Map, Value, json};
 
 use self::request::{PodmanNetwork, SetupRequest};
+use super::cni::deferred::DetachNote;
 use super::hints::Caller;
+use super::missed_attaches::MissedAttach;
 use super::{podman, warn};
 
 /// The directory in which netavark looks for plugins.
@@ -131,7 +133,12 @@ fn setup(client: &Client, netns: &str, mut exec: SetupRequest) -> Result<Value, 
         warnings: exec.ignored().into_iter().chain(ignored_dns(&exec)).collect(),
         ..AttachOptions::new(Netns::Path(netns.into()))
     };
-    let attached = client.attach(&network, &exec.container_name, &request)?;
+
+    DetachNote::new(client.socket(), &network, &exec.container_id).withdraw();
+    let attached = client.attach(&network, &exec.container_name, &request);
+    MissedAttach::new(client.socket(), &exec.container_id).update(&attached);
+    let attached = attached?;
+
     let is_relevant = |text: &&String| !(text.ends_with(NEEDS_BRIDGE) && has_default_route(netns));
     request.warnings.iter().filter(is_relevant).for_each(|text| warn(text));
     Ok(status(&attached))
@@ -175,7 +182,15 @@ fn teardown(client: &Client, netns: &str, exec: &SetupRequest) -> Result<(), Err
     // No namespace has the inode 0. The agent itself detaches a member whose namespace is gone.
     let inode = std::fs::metadata(netns).map_or(0, |netns| netns.ino());
     let network = private_network(&exec.network)?;
-    client.delete_if_exists(&container_path(&network, &exec.container_name, &exec.container_id, Some(inode)))
+    let path = container_path(&network, &exec.container_name, &exec.container_id, Some(inode));
+
+    match client.delete_if_exists(&path) {
+        // After an error, Podman would not even try to apply the container's restart policy.
+        Err(error) if error.kind == ErrorKind::NoAgent => {
+            DetachNote::new(client.socket(), &network, &exec.container_id).write().map_err(|_| error)
+        }
+        deleted => deleted,
+    }
 }
 
 /// The result for Podman: the name servers for resolv.conf, and the rest for `podman inspect`.

@@ -3,7 +3,9 @@
 //! detached when their network namespace is removed.
 
 mod backlog;
+mod failed_start;
 mod member;
+mod restarts;
 mod sharing;
 mod survey;
 
@@ -29,6 +31,7 @@ use super::internal::RouteCheck;
 use super::networks::ContainerRuntime;
 use super::shared_bridge::{self, BridgeMembers};
 use backlog::Backlog;
+use failed_start::DownContainer;
 use member::{NETWORK, current_spec, request};
 use sharing::{LabelSharing, label_hash};
 use survey::{Survey, Surveyed};
@@ -45,10 +48,12 @@ pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
     let runtime = ContainerRuntime::at(&api.config, &socket);
     let is_docker = runtime.is_docker;
     let findings = api.agent.findings.slot();
+    let for_restarts = ContainerRuntime::at(&api.config, &socket);
     let mut watcher = Watcher {
         findings,
         on_bridge: shared_bridge::start(&api.agent.findings, is_docker),
-        api,
+        down: watch::Sender::default(),
+        api: api.clone(),
         runtime,
         socket,
         route_check,
@@ -64,10 +69,12 @@ pub async fn follow(api: ApiState, socket: PathBuf, route_check: RouteCheck) {
             ended = receive(&engine, &backlog, &subscribed) => ended,
             // A stopping Docker waits 5 s for open requests, such as the one for its events.
             () = engine.stopping(), if is_docker => Err(Error::unavailable("Docker is not running, or is stopping")),
+            never = restarts::follow(&api, &for_restarts, &backlog, watcher.down.subscribe()) => match never {},
             ended = watcher.work(&backlog, &subscribed) => ended,
         };
         tracing::debug!("cannot watch containers: {error}");
         watcher.findings.clear();
+        watcher.down.send_replace(Vec::new());
         watcher.on_bridge.send_replace(BridgeMembers::new());
         watcher.api.agent.catalog.local.report(&watcher.socket, Vec::new());
         // An unidentified member means that Docker is starting. Until it is identified, it has no names, and a restart
@@ -113,6 +120,7 @@ struct Watcher {
     survey: Survey,
     findings: FindingSlot,
     on_bridge: watch::Sender<BridgeMembers>,
+    down: watch::Sender<Vec<DownContainer>>,
     /// By id.
     failed: BTreeMap<String, Failed>,
     /// The containers that got their stop signal, or have started again, until their members say so.
@@ -211,6 +219,7 @@ impl Watcher {
         }));
         self.findings.set(findings);
         self.on_bridge.send_replace(self.survey.on_open_bridge());
+        self.down.send_replace(self.survey.down());
         let running = self.survey.containers.values().filter_map(|surveyed| surveyed.running.clone());
         self.api.agent.catalog.local.report(&self.socket, running.collect());
         self.route_check.report(&self.socket, self.survey.bridge_choices());

@@ -88,6 +88,7 @@ async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogAr
         engine.shut_down()?;
     }
     gone(std::fs::remove_dir_all(node_runtimes::cni::deferred::directory(&config.socket())))?;
+    gone(std::fs::remove_dir_all(node_runtimes::missed_attaches::directory(&config.socket())))?;
     node_features::catalog::remove_files(&config.run_dir)?;
     clear(&config.run_dir)?;
     for file in config.cdi.iter().chain(&config.docker.plugin) {

@@ -56,7 +56,9 @@ impl Podman {
         let network = format!("[network]\nnetavark_plugin_dirs=[\"{}\"]\n", plugins.display());
         // By default, all Podmans of a machine share their locks.
         let locks = "[engine]\nlock_type=\"file\"\n";
-        fs::write(self.dir.join("containers.conf"), format!("{limits}{network}{locks}"))?;
+        // Podman 4 does not pass `--hooks-dir` on to the process that applies a restart policy.
+        let hooks = format!("hooks_dir=[\"{}\"]\n", self.dir.join("hooks.d").display());
+        fs::write(self.dir.join("containers.conf"), format!("{limits}{network}{locks}{hooks}"))?;
         fs::create_dir_all(&plugins)?;
         symlink(process::warren(), plugins.join("warren"))?;
         let mut hook: Value = serde_json::from_str(include_str!("../../../node/dist/hooks.d/warren.json"))?;

@@ -14,6 +14,8 @@ mod gvisor;
 mod internal;
 mod labels;
 mod netavark;
+mod outages;
+mod plugin_socket;
 mod podman;
 pub mod shop;
 mod user_namespaces;

@@ -1,5 +1,5 @@
-//! Detaches that the plugin leaves for an agent that is stopped or slow. The agent finds ended containers by itself, but a
-//! namespace can outlive its DEL.
+//! Detaches that the plugins for CNI and Podman leave for an agent that is stopped or slow. The agent finds ended containers
+//! by itself, but a namespace can outlive its DEL.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,24 +17,24 @@ pub fn directory(socket: &Path) -> PathBuf {
 }
 
 /// The file that says that a container, by name or id, has left a network.
-pub(super) struct DetachNote {
+pub(crate) struct DetachNote {
     path: PathBuf,
     text: String,
 }
 
 impl DetachNote {
-    pub(super) fn new(socket: &Path, network: &IdOrName<NetworkId>, container: &str) -> DetachNote {
+    pub(crate) fn new(socket: &Path, network: &IdOrName<NetworkId>, container: &str) -> DetachNote {
         let text = format!("{network} {container}");
         DetachNote { path: directory(socket).join(format!("{:x}", Blake2s256::digest(&text))), text }
     }
 
     /// Fails if no agent has run since the host started.
-    pub(super) fn write(&self) -> io::Result<()> {
+    pub(crate) fn write(&self) -> io::Result<()> {
         _ = self.path.parent().map(fs::create_dir);
         fs::write(&self.path, &self.text)
     }
 
-    pub(super) fn withdraw(&self) {
+    pub(crate) fn withdraw(&self) {
         _ = fs::remove_file(&self.path);
     }
 }

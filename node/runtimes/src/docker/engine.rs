@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::connections::Connections;
 use super::labels;
-pub use super::objects::{Container, ContainerConfig, EndpointSettings, Listed, Network};
+pub use super::objects::{Container, ContainerConfig, EndpointSettings, Listed, Network, PastEvent};
 
 /// The Docker network option that holds the private network's name or id.
 pub const NETWORK: &str = "network";
@@ -191,6 +191,30 @@ impl Engine {
         self.send(Method::POST, &path, &request, &format!("container {container}")).await.map(drop)
     }
 
+    /// Starts a container. Fails if it runs already.
+    pub async fn start(&self, container: &str) -> Result<(), Error> {
+        let path = format!("/containers/{}/start", segment(container));
+        self.send(Method::POST, &path, &(), &format!("container {container}")).await.map(drop)
+    }
+
+    /// A container's events since the host has booted, oldest first. Docker has only its own last 256.
+    pub async fn past_events(&self, container_id: &str, is_docker: bool) -> Result<Vec<PastEvent>, Error> {
+        let now = Duration::from_nanos(gossip::unix_ns());
+        let uptime_s = u64::try_from(rustix::system::sysinfo().uptime).unwrap_or_default();
+        let boot_s = now.as_secs().saturating_sub(uptime_s);
+        // Given an end that has passed, Podman stops before it has read its log.
+        let end = if is_docker {
+            format!("until={}.{:09}", now.as_secs(), now.subsec_nanos())
+        } else {
+            "stream=false".to_owned()
+        };
+        let filters = json!({ "type": ["container"], "container": [container_id] }).to_string();
+
+        let path = format!("/events?since={boot_s}&{end}&filters={}", segment(&filters));
+        let body = self.send(Method::GET, &path, &(), "its events").await?;
+        Ok(body.split(|byte| *byte == b'\n').filter_map(PastEvent::read).collect())
+    }
+
     /// Whether Docker has created a network by itself. The `docker` command always sends IPAM options, if only empty ones.
     pub async fn is_automatic(&self, network: &str) -> Result<bool, Error> {
         let details: serde_json::Value =
@@ -245,8 +269,12 @@ impl Engine {
         body: &impl Serialize,
         what: &str,
     ) -> Result<Bytes, Error> {
-        let body =
-            if method != Method::POST { Vec::new() } else { serde_json::to_vec(body).unwrap_or_default() };
+        let mut body = serde_json::to_vec(body).unwrap_or_default();
+        // `()` stands for no body.
+        if body == b"null" {
+            body.clear();
+        }
+
         let asked = self.connections.request(method, path, body.into());
         let Ok(answer) = tokio::time::timeout(self.timeout, asked).await else {
             let detail = format!("Docker did not respond within {} s ({what})", self.timeout.as_secs());

@@ -174,6 +174,17 @@ impl Container {
         self.host_config.restart_policy["Name"].as_str().is_some_and(|name| !["", "no"].contains(&name))
     }
 
+    /// Whether it has ever started.
+    pub fn has_run(&self) -> bool {
+        !self.state.started_at.is_empty() && !self.state.started_at.starts_with("000")
+    }
+
+    /// Whether it uses the network namespace of `owner`.
+    pub fn shares_network_of(&self, owner: &Container) -> bool {
+        let Some(named) = self.host_config.network_mode.strip_prefix("container:") else { return false };
+        named == owner.name() || (named.len() >= 12 && owner.id.starts_with(named))
+    }
+
     /// Whether it can write to a named volume that is stored on this host.
     pub fn writes_named_volume(&self) -> bool {
         self.mounts.iter().any(ContainerMount::is_writable_named_volume)
@@ -328,6 +339,12 @@ pub struct ContainerState {
     /// Why its last start has failed; empty if it has not.
     #[serde(default)]
     pub error: String,
+    /// Whether its restart policy is about to start it.
+    #[serde(default)]
+    pub restarting: bool,
+    /// When it has last started (RFC 3339). In the year 1 if it never has.
+    #[serde(default)]
+    pub started_at: String,
     #[serde(default, deserialize_with = "or_default")]
     health: ContainerHealth,
 }
@@ -347,6 +364,22 @@ pub struct HostConfig {
     pub network_mode: String,
     #[serde(default)]
     restart_policy: Value,
+}
+
+/// Something that has happened to a container.
+pub struct PastEvent {
+    /// Such as `start` or `kill`.
+    pub action: String,
+    /// The signal of a `kill`.
+    pub signal: Option<u32>,
+}
+
+impl PastEvent {
+    pub(super) fn read(line: &[u8]) -> Option<PastEvent> {
+        let event: Value = serde_json::from_slice(line).ok()?;
+        let signal = event["Actor"]["Attributes"]["signal"].as_str().and_then(|signal| signal.parse().ok());
+        Some(PastEvent { action: event["Action"].as_str()?.to_owned(), signal })
+    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use node_state::finding::{Finding, Impact};
 use node_state::host::model::{Entry, Inventory, Journal, LabelHashes, RuntimeLabels};
 use node_state::text::{count, shell_word};
 
+use super::failed_start::DownContainer;
 use super::member::NETWORK;
 use crate::docker::engine::{Container, EndpointSettings, Network};
 use crate::docker::{labels, options};
@@ -97,6 +98,17 @@ impl Survey {
             }
         }
         members
+    }
+
+    pub(super) fn down(&self) -> Vec<DownContainer> {
+        let mut down = Vec::new();
+        for Surveyed { container, .. } in self.containers.values() {
+            if container.state.pid == 0 && container.has_restart_policy() {
+                let is_connected = self.endpoints(container).next().is_some();
+                down.push(DownContainer { container: container.clone(), is_connected });
+            }
+        }
+        down
     }
 
     /// Only Docker refers to a network by its id, and has these options.

@@ -134,6 +134,8 @@ pub enum EventKind {
     RemoteChange,
     /// An app on this host keeps looking up a private name that has no address.
     NameMissing,
+    /// The agent started a container with a restart policy, whose last start had failed because warren was unavailable.
+    ContainerStarted,
 }
 
 impl Event {

@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use tests::checks::findings::repair_in_shell;
 use tests::machines::breakage::{Breakage, SPARE};
+use tests::machines::rack::Server;
 use tests::{Lab, eventually, seconds, want};
 
 use super::{assert_cause_is_shown, join, lone_host, promptly, running, status_with, with_binary};
@@ -77,9 +77,7 @@ fn docker_works_while_the_agent_cannot_start() {
 
         // The agent returns without a command.
         breakage.repair(&server);
-        status_with(&server, "[containers-not-started]");
-        assert_eq!(server.run("warren status --check").code, 7);
-        repair_in_shell("containers-not-started", seconds(60), |line| server.run(line));
+        wait_until_web_is_back(&server);
         server.reaches("web", "web");
         status_with(&server, "Nothing to do");
     }
@@ -144,7 +142,17 @@ fn the_agent_waits_for_its_disk_and_docker_does_not() {
         .refused(3, &["it needs var-lib-warren.mount"]);
 
     server.write("/srv/plugged", "");
-    status_with(&server, "[containers-not-started]");
+    wait_until_web_is_back(&server);
+}
+
+/// Waits for the agent, which then starts the container.
+#[track_caller]
+fn wait_until_web_is_back(server: &Server) {
+    status_with(server, "state      ready");
+    eventually(seconds(10), "web runs", || {
+        let names = running(server);
+        want(names == ["plain", "web"], names)
+    });
 }
 
 /// ZeroTier 1093: the order at shutdown.

@@ -319,9 +319,10 @@ impl Life {
         self.server.run("systemctl restart warren").ok();
         // After several restarts in a minute, the status first says that the agent waits with its join.
         status_with(&self.server, "state      ready");
-        if running(&self.server).len() < 3 {
-            repair_in_shell("containers-not-started", seconds(60), |line| self.server.run(line));
-        }
+        eventually(seconds(10), "the agent starts the containers", || {
+            let names = running(&self.server);
+            want(names.len() >= 3, names)
+        });
         self.condition = Condition::Working;
     }
 

@@ -1,10 +1,11 @@
 //! A host that returns after `warren down`.
 
 use tests::checks::findings::repair_in_shell;
+use tests::machines::breakage::Breakage;
 use tests::machines::rack::Server;
 use tests::{Lab, eventually, seconds, want};
 
-use super::{lone_host, previous_release, status_with, wait_until_healthy, with_binary};
+use super::{lone_host, previous_release, running, status_with, wait_until_healthy, with_binary};
 
 const ADD: &str = "warren hosts add root@192.0.2.2";
 
@@ -69,6 +70,29 @@ fn containers_return_with_their_aliases_addresses_and_ports() {
     a.reaches("web", "store");
     wait_for_published_port(&a);
     wait_until_healthy(&b);
+}
+
+#[test]
+fn a_container_that_docker_has_given_up_before_down_runs_after_up() {
+    let lab = Lab::new("crash-off");
+    let server = lone_host(&lab);
+    Breakage::MistypedKey.cause(&server);
+    server.run("systemctl restart warren").refused(1, &[]);
+    server.run("kill -9 $(docker inspect -f '{{.State.Pid}}' web)").ok();
+    eventually(seconds(20), "Docker gives web up", || {
+        let state = server.run("docker inspect -f '{{.State.Status}} {{.State.Error}}' web").stdout;
+        want(state.starts_with("exited") && state.contains("agent cannot start"), state)
+    });
+    server.run("systemctl stop warren-fallback").ok();
+    Breakage::MistypedKey.repair(&server);
+    server.run("warren down --keep-state --yes").ok();
+
+    server.run("warren up").ok();
+    eventually(seconds(10), "web runs", || {
+        let names = running(&server);
+        want(names == ["plain", "web"], names)
+    });
+    server.reaches("web", "web");
 }
 
 #[test]
