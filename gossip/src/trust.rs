@@ -6,6 +6,7 @@
 
 pub mod authority;
 pub mod certificate;
+pub mod grace;
 pub mod identity;
 pub mod key;
 pub mod limit;
@@ -158,6 +159,12 @@ impl Trust {
         });
         (next.authorities.issuers, next.issuers) = remaining.unzip();
         next
+    }
+
+    /// Whether the region is changing to a CA that the old one has not signed. Each host has to be given that CA.
+    pub fn is_replacing_ca(&self) -> bool {
+        let newest = self.cas.last().zip(self.authorities.cas.last());
+        self.authorities.is_rotating() && newest.is_some_and(|(ca, certificate)| ca.has_signed(certificate))
     }
 
     /// The contents of the CAs' certificates.

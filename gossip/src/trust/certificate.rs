@@ -75,7 +75,12 @@ impl Validity {
 
     /// Whether renewal is overdue: only a sixth of the lifetime is left.
     pub fn is_overdue(&self, now: i64) -> bool {
-        now > self.to - (self.to - self.issued()) / 6
+        now > self.overdue_after()
+    }
+
+    /// The last second before renewal is overdue.
+    pub fn overdue_after(&self) -> i64 {
+        self.to - (self.to - self.issued()) / 6
     }
 }
 

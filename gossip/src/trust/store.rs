@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::certificate::{CertificateDer, HostCertificate};
+use super::grace::Grace;
 use super::key::VerifyingKey;
 use super::statement::InvalidStatement;
 use super::{AuthoritiesVersion, Statements, Trust, Untrusted};
@@ -34,6 +35,8 @@ pub struct TrustStore {
     readmitted: Arc<Mutex<BTreeMap<VerifyingKey, i64>>>,
     /// The start of this host's certificate, in seconds since 1970.
     own_from: Arc<AtomicI64>,
+    /// Set while the region has no issuer.
+    grace: watch::Sender<Option<Grace>>,
 }
 
 /// The key that has a host's name. When a name gets a certificate for a new key, older keys lose it. That needs no
@@ -64,6 +67,7 @@ impl TrustStore {
             new_holders: watch::Sender::default(),
             readmitted: Arc::default(),
             own_from: Arc::default(),
+            grace: watch::Sender::default(),
         }
     }
 
@@ -103,14 +107,44 @@ impl TrustStore {
         now: i64,
     ) -> Result<HostCertificate, Untrusted> {
         let trust = self.current();
-        let error = match trust.verify(certificate, issuers, now) {
-            Err(error @ Untrusted::Time { .. }) => error,
-            verified => return verified,
+        let host = match trust.verify(certificate, issuers, now) {
+            Err(Untrusted::Time { .. }) => trust.verify_when_issued(certificate, issuers)?,
+            verified => verified?,
         };
 
-        let host = trust.verify_when_issued(certificate, issuers)?;
-        let has_expired = host.validity.has_expired(now, self.own_from.load(Ordering::Relaxed));
-        if !has_expired || self.readmitted(now).contains_key(&host.key) { Ok(host) } else { Err(error) }
+        let validity = host.validity;
+        let confirmed_s = self.grace.borrow().as_ref().and_then(|grace| grace.confirmed_s);
+        let passed_s = confirmed_s.filter(|confirmed_s| validity.to < *confirmed_s);
+        let has_expired =
+            passed_s.is_some() || validity.has_expired(now, self.own_from.load(Ordering::Relaxed));
+        if !has_expired || self.has_grace_for(&host) || self.readmitted(now).contains_key(&host.key) {
+            return Ok(host);
+        }
+        Err(Untrusted::Time { validity, now: now.max(passed_s.unwrap_or(now)) })
+    }
+
+    /// Sets which expired certificates are accepted. A change applies to open connections too.
+    pub fn set_grace(&self, grace: Option<Grace>) {
+        self.grace.send_if_modified(|present| {
+            let is_new = *present != grace;
+            *present = grace;
+            is_new
+        });
+    }
+
+    /// Whether this host accepts any expired certificates because the region has no issuer.
+    pub fn has_grace(&self) -> bool {
+        self.grace.borrow().is_some()
+    }
+
+    /// Whether it accepts this one.
+    pub fn has_grace_for(&self, certificate: &HostCertificate) -> bool {
+        self.grace.borrow().as_ref().is_some_and(|grace| grace.covers(certificate))
+    }
+
+    /// Returns a receiver that is notified when the grace changes.
+    pub(crate) fn subscribe_to_grace(&self) -> watch::Receiver<Option<Grace>> {
+        self.grace.subscribe()
     }
 
     /// Accepts the expired certificates of a key for some minutes, because that key has this valid one too.

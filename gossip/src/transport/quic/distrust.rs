@@ -1,5 +1,5 @@
-//! Connections to hosts that the region no longer trusts, because they were revoked, or their CA or their key
-//! was replaced.
+//! Connections to hosts that the region no longer trusts, because they were revoked, their CA or their key
+//! was replaced, or their grace has ended.
 
 use std::time::Duration;
 
@@ -37,16 +37,19 @@ pub(super) fn verify(connection: &Connection, trust: &TrustStore) -> Result<Host
 /// Waits until the host at the other end is no longer trusted.
 pub(super) async fn distrusted(connection: &Connection, trust: &TrustStore) -> Rejection {
     let mut changes = trust.subscribe();
+    let mut grace = trust.subscribe_to_grace();
     loop {
         changes.mark_unchanged();
+        grace.mark_unchanged();
         let certificate = match verify(connection, trust) {
             Ok(certificate) => certificate,
             Err(rejection) => return rejection,
         };
         let node_id = certificate.host.node_id();
         tokio::select! {
-            // Cannot fail: `trust` owns the channel's sender.
+            // Cannot fail: `trust` owns the channels' senders.
             _ = changes.changed() => {}
+            _ = grace.changed() => {}
             () = trust.replaced(&node_id, &certificate.key, certificate.validity.from) => {}
         }
     }
