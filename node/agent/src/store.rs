@@ -26,7 +26,7 @@ use node_state::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
 pub use budget::WriteBudget;
 pub use directory::{
     DirStore, damaged_files, displaced_seeds, forget_region, has_docker_networks, known_hosts,
-    lock_directory, reached_address, remember_limit, save_displaced_seeds, save_reached_address,
+    lock_directory, reached_address, remember_limit, save_displaced_seeds, save_reached_address, stored_item,
 };
 pub use file::{create_directories, create_directory, gone, if_found, sync_name, write_shared};
 pub use file::{is_disk_full, stream_public, write_public, write_whole};

@@ -20,7 +20,7 @@ use node_agent::store::{DirStore, Store as _};
 use node_agent::{Handle, interval};
 use node_api::{Api, ApiState};
 use node_features::catalog;
-use node_features::certificates::{self, Certificates};
+use node_features::certificates::{self, Certificates, replacement};
 use node_features::paths::carry_packets;
 use node_features::region::address::{self, AddressChange};
 use node_features::region::{answer_joining_hosts, displacement, restored};
@@ -68,6 +68,7 @@ pub fn start(
     service::exit_on_panic();
     restored::check(&config)?;
     let inherited = Inherited::take_all();
+    replacement::install_submitted(&config);
     let certificates =
         Certificates::new(certificates::load(&config)?, Arc::new(displacement::applied(config.clone())));
     heap::tune();
@@ -252,7 +253,7 @@ fn note_start(config: &Config, store: &DirStore, boot_id: &str) {
 }
 
 /// Waits until the agent has to move to another address. Sockets, records and tunnels all use the old one, so that takes
-/// a restart. The engine holds the containers' sockets meanwhile. Fails if the agent has to end instead.
+/// a restart, as does a new CA. The engine holds the containers' sockets meanwhile. Fails if the agent has to end instead.
 async fn next_address(
     config: &Config,
     identity: &Identity,
@@ -263,6 +264,7 @@ async fn next_address(
     let running = displacement::applied(config.clone());
     let change = tokio::select! {
         error = restored::wait_for_refusal(&running, &counters, agent) => return Err(error),
+        () = replacement::wait_until_submitted(config) => return Ok(config.underlay.address),
         change = address::changed(config, agent.state.clone()) => change,
         () = displacement::changed(config, identity, wire, agent) => return Ok(config.underlay.address),
     };

@@ -44,8 +44,8 @@ use tokio::time::Instant;
 pub use self::features::Features;
 use self::host_facts::{read_facts, watch_host};
 use crate::catalog;
-use crate::certificates::clocks;
 use crate::certificates::{Certificates, Issuer};
+use crate::certificates::{clocks, grace};
 use crate::diagnosis;
 use crate::forwards::Forwards;
 use crate::guests::Guests;
@@ -154,6 +154,9 @@ where
     }
     if region::was_revocation_interrupted(&gossip, local.gossiped()) {
         local.distrust_unknown_peers();
+    }
+    if let Some(certificates) = &certificates {
+        grace::update(&mut local, certificates);
     }
     let listeners = dns.context();
     let missing_names = dns.missing_names();

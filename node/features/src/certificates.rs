@@ -5,6 +5,7 @@ pub mod ca_files;
 pub mod clocks;
 mod expiry;
 mod findings;
+pub mod grace;
 pub mod holders;
 pub mod invitations;
 mod issuer;
@@ -12,6 +13,7 @@ pub mod limits;
 mod names;
 mod readmission;
 mod renewal;
+pub mod replacement;
 pub mod statements;
 
 use std::fmt::Display;
@@ -292,10 +294,12 @@ impl Certificates {
         Some(if hint.is_some() { finding } else { finding.without_fix_in_message() })
     }
 
-    /// Reports what is wrong with the region's certificates, and lets readmitted hosts in. `counters` are those of the
-    /// transport.
+    /// Reports what is wrong with the region's certificates, and lets in the hosts that are readmitted or have grace.
+    /// `counters` are those of the transport.
     pub fn watch(&self, handle: &Handle, registry: &mut Registry, counters: Arc<gossip::Counters>) {
         registry.spawn(readmission::ask_issuers(handle.clone(), self.identity.clone(), counters.clone()));
+        registry.spawn(grace::listen_for_issuers(self.clone(), handle.clone()));
+        registry.spawn(grace::keep(self.clone(), handle.clone()));
 
         let certificates = self.clone();
         registry
@@ -322,7 +326,9 @@ impl Certificates {
             )
             .hint("run `warren down`, and then `warren up` with a new token"));
         }
-        self.validity_problem(unix_s()).map_or(Ok(()), Err)
+        let in_grace = grace::problem(&self.identity.certificate().validity, unix_s());
+        let in_grace = in_grace.filter(|_| self.identity.trust.has_grace());
+        in_grace.or_else(|| self.validity_problem(unix_s())).map_or(Ok(()), Err)
     }
 
     /// The [`problem`] of the certificate in use, with the reason why its renewal fails.

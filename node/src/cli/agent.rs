@@ -30,7 +30,7 @@ pub fn run(args: AgentArgs) -> Result<ExitCode, Error> {
     args.log.start()?;
     if args.check {
         let config = args.config.load()?;
-        certificates::load_valid(&config)?;
+        certificates::grace::load_accepted(&config)?;
         let mtu = check_underlay(&config)?;
         let (region, host, address) = (&config.region, &config.host, config.underlay.address);
         tracing::info!(%region, %host, %address, mtu, "configuration, certificates and underlay are valid");

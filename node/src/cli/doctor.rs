@@ -124,7 +124,7 @@ fn on_this_host(config: &Config, agent: bool) -> Result<Vec<CheckResult>, Error>
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut findings = vec![checks::kernel(&release)];
     findings.extend(features(config));
-    findings.push(certificate(&certificates::load(config)));
+    findings.push(certificate_in_grace(config).unwrap_or_else(|| certificate(&certificates::load(config))));
     findings.push(checks::underlay(underlay(config)));
     let port = config.gossip.listen.port();
     findings.push(checks::gossip_port(port, &port_owners(port), agent));
@@ -162,6 +162,14 @@ fn features(config: &Config) -> impl Iterator<Item = CheckResult> + use<> {
 }
 
 /// Checks the certificate's files.
+/// An expired certificate that other hosts still accept, because the region has no issuer.
+fn certificate_in_grace(config: &Config) -> Option<CheckResult> {
+    let validity = certificates::grace::load_accepted(config).ok()?.certificate().validity;
+    let problem = certificates::grace::problem(&validity, gossip::unix_s())?;
+    let failed = checks::certificate(Err(&problem.message), 0);
+    Some(CheckResult { hint: problem.hint, ..failed })
+}
+
 fn certificate(identity: &Result<Identity, Error>) -> CheckResult {
     match identity {
         Ok(identity) => {

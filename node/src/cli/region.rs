@@ -1,6 +1,7 @@
 //! `warren region`: issues the certificates of a region and its hosts, and revokes them.
 
 mod authorities;
+mod new_ca;
 pub(super) mod replace;
 mod revoke;
 mod show;
@@ -40,6 +41,10 @@ pub enum RegionCommand {
     Issuer(authorities::IssuerCommand),
     /// Replace the region's CA, and renew all certificates
     Rotate(authorities::RotateArgs),
+    /// Create a new CA for a region whose ca.key is lost
+    NewCa(new_ca::NewCaArgs),
+    /// Give this host the CA and the certificate in a file from `warren region new-ca`
+    Adopt(new_ca::AdoptArgs),
     /// Show the region's certificates and revocations
     Show,
     /// Withdraw the guests, forwards and invitations that this host has lost, as `warren status` lists them
@@ -94,6 +99,8 @@ pub fn run(client: &Client, command: RegionCommand, out: &Output) -> Result<Exit
         RegionCommand::Revoke(args) => return revoke::run(client, &args, out),
         RegionCommand::Issuer(command) => return authorities::change_issuers(client, &command, out),
         RegionCommand::Rotate(args) => return authorities::rotate(client, &args, out),
+        RegionCommand::NewCa(args) => return new_ca::create(client, &args, out),
+        RegionCommand::Adopt(args) => return new_ca::adopt(client, &args, out),
         RegionCommand::Upgrade(args) => return upgrade::run(&args, out),
         RegionCommand::Show => return show::run(client, out),
         RegionCommand::ForgetLost => return forget_lost(client, out),

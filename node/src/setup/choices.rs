@@ -12,6 +12,7 @@ use gossip::quic::bind_tcp;
 use gossip::trust::authority::Authority;
 use node_daemon::group::group_id;
 use node_daemon::ports::{PortOwner, port_owners, vxlan_rival};
+use node_features::certificates::grace::load_accepted;
 use node_features::certificates::{self, ca_files};
 use node_features::paths::tcp;
 use node_features::region::address;
@@ -260,10 +261,14 @@ pub fn check_vxlan_port(config: &Config) -> Result<(), Error> {
 /// This host cannot issue the certificate itself: it must come from another host or from an operator.
 pub fn ensure_certificate(config: &Config, settings: &ConfigDocument) -> Result<bool, Error> {
     let Err(error) = certificates::load_valid(config) else { return Ok(false) };
+    // Without an issuer, nobody could give this host another certificate.
+    if !config.state_dir.join(certificates::CA_KEY).exists() && load_accepted(config).is_ok() {
+        return Ok(false);
+    }
     if has_operators_certificate(settings) || certificates::first_release(&config.tls.ca).is_some() {
         return Err(error);
     }
-    let (dir, Tls { ca, cert, key, lifetime }) = (&config.state_dir, &config.tls);
+    let (dir, Tls { ca, cert, key, lifetime, .. }) = (&config.state_dir, &config.tls);
     let is_issuer = dir.join(certificates::CA_KEY).exists();
     if !is_issuer && has_issued_own_certificate(config) {
         // The agent renews it, and no other host may be able to.

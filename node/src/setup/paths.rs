@@ -4,7 +4,7 @@ use gossip::id::HostId;
 use gossip::liveness::Liveness;
 use gossip::record::UNDERLAY_MTUS;
 use node_api::client::Client;
-use node_api::{HostDiagnosis, HostRow, RemoteHost};
+use node_api::{HostDiagnosis, HostRow, RegionDetail, RemoteHost};
 use node_features::paths::fault::{PathEvidence, PathFault};
 use node_features::paths::report::PathDetail;
 use node_state::config::Config;
@@ -82,11 +82,25 @@ fn live_hosts(client: &Client) -> Result<Vec<(RemoteHost, HostRow)>, Error> {
     let diagnosis: HostDiagnosis = client.get("/v1/doctor")?;
     let mut rows: Vec<HostRow> = client.get("/v1/hosts")?;
     rows.retain(|row| row.liveness == Liveness::Alive.as_str());
+
+    // Hosts that this one has gone on with look alive for a moment after its renewal. The status names them.
+    if diagnosis.hosts.iter().any(|other| other.response_us.is_none()) {
+        let expired = expired_hosts(&client.get("/v1/region")?);
+        rows.retain(|row| !expired.contains(&row.host));
+    }
+
     let with_row = |other: RemoteHost| {
         let at = rows.iter().position(|row| row.host == other.host)?;
         Some((other, rows.swap_remove(at)))
     };
     Ok(diagnosis.hosts.into_iter().filter_map(with_row).collect())
+}
+
+/// The hosts whose certificates have expired, if that of this host has not.
+fn expired_hosts(region: &RegionDetail) -> Vec<HostId> {
+    let expired = region.certificates.iter().filter(|row| row.expires < gossip::unix_s());
+    let hosts = Vec::from_iter(expired.map(|row| row.host.clone()));
+    if hosts.contains(&region.host) { Vec::new() } else { hosts }
 }
 
 fn cut_off(config: &Config, what: &str, fix: &str) -> Error {

@@ -9,7 +9,7 @@ use gossip::invitation::Token;
 use node_agent::store::{known_hosts, save_displaced_seeds};
 use node_api::Status;
 use node_api::client::{Client, block_on};
-use node_features::certificates;
+use node_features::certificates::grace::load_accepted;
 use node_features::region::{address, displacement};
 use node_state::config::{Config, DEFAULT_PATH, GOSSIP_PORT, seed};
 use node_state::error::{Error, ErrorKind};
@@ -101,7 +101,7 @@ fn add_seed(via: &Via, settings: &mut ConfigDocument) -> Result<bool, Error> {
         return Ok(false);
     }
 
-    let Ok(identity) = certificates::load_valid(&present) else { return Ok(false) };
+    let Ok(identity) = load_accepted(&present) else { return Ok(false) };
     let is_ready = Client::new(present.socket()).get::<Status>("/v1/status").is_ok_and(|status| status.ready);
 
     let mut seeds = via.seeds();
@@ -146,9 +146,8 @@ fn seeds_from_here(via: &Via, config: &Config) -> Result<Vec<String>, Error> {
         config.gossip.seed_tcp_port.or_else(|| known.iter().find_map(|host| host.host_record()?.tcp_port));
     let asked =
         config.other_seeds().into_iter().map(|seed| (seed, None)).chain([(via.seed.clone(), tcp_port)]);
-    block_on(displacement::needed_seeds(config, &certificates::load_valid(config)?, asked.collect()))?
-        .ok_or_else(|| {
-            Error::unavailable(format!("no host of region {} answers at {}", config.region, via.seed))
-                .hint(format!("give the address of a host that is not remote, and {}", allow_udp(tcp_port)))
-        })
+    block_on(displacement::needed_seeds(config, &load_accepted(config)?, asked.collect()))?.ok_or_else(|| {
+        Error::unavailable(format!("no host of region {} answers at {}", config.region, via.seed))
+            .hint(format!("give the address of a host that is not remote, and {}", allow_udp(tcp_port)))
+    })
 }

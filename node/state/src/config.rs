@@ -153,6 +153,8 @@ pub struct Tls {
     pub key: PathBuf,
     /// The lifetime of certificates that this host issues.
     pub lifetime: Duration,
+    /// Whether expired certificates are refused even while the region has no issuer.
+    pub strict_expiry: bool,
 }
 
 impl Tls {
@@ -163,6 +165,7 @@ impl Tls {
             cert: dir.join("host.pem"),
             key: dir.join("host.key"),
             lifetime: DEFAULT_LIFETIME,
+            strict_expiry: false,
         }
     }
 }
@@ -299,7 +302,13 @@ impl Config {
                 seed_tcp_port: None,
                 interval: None,
             },
-            tls: Tls { ca: none(), cert: none(), key: none(), lifetime: DEFAULT_LIFETIME },
+            tls: Tls {
+                ca: none(),
+                cert: none(),
+                key: none(),
+                lifetime: DEFAULT_LIFETIME,
+                strict_expiry: false,
+            },
             underlay: Underlay {
                 address: address.ip(),
                 address_key: Some("underlay.address"),

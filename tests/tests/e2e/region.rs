@@ -7,6 +7,7 @@ mod drain;
 mod hosts;
 mod invitations;
 mod lines;
+mod lost_ca;
 mod months;
 mod moves;
 mod remote_joins;

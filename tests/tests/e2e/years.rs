@@ -2,6 +2,8 @@
 
 mod absence;
 mod faults;
+mod grace;
 mod machines;
+mod new_ca;
 mod region;
 mod year;

@@ -14,7 +14,7 @@ use gossip::trust::Statements;
 use gossip::trust::statement::{Authorities, Revocation};
 use gossip::{KnownHost, View};
 use node_state::host::Event;
-use node_state::host::model::{HostItems, Item, ItemId};
+use node_state::host::model::{HostItems, Item, ItemFile, ItemId};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -110,6 +110,14 @@ impl DirStore {
         Ok(host)
     }
 
+    /// The region's statements, without the rest of the state.
+    ///
+    /// # Errors
+    /// Their files cannot be read.
+    pub fn statements(&self) -> io::Result<Statements> {
+        self.read_statements(&mut Vec::new())
+    }
+
     /// Reads the statements or their copy, and restores the other file.
     fn read_statements(&self, damaged: &mut Vec<PathBuf>) -> io::Result<Statements> {
         let is_whole = |Statements { authorities, revocations }: &Statements| {
@@ -167,6 +175,12 @@ pub fn lock_directory(dir: &Path, setting: &str) -> io::Result<File> {
 pub fn known_hosts(dir: &Path) -> io::Result<Vec<KnownHost>> {
     let Some(bytes) = if_found(fs::read(dir.join(VIEW)))? else { return Ok(Vec::new()) };
     serde_json::from_slice(&bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.to_string()))
+}
+
+/// A part of the journal, while its agent may be running. The default if the file is missing or cannot be read.
+pub fn stored_item<T: DeserializeOwned + Default>(dir: &Path, file: ItemFile) -> T {
+    let bytes = fs::read(dir.join(file.name)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
 /// Whether Docker has networks that the agent with this state directory drives.

@@ -82,7 +82,8 @@ impl Host {
         let seeds = seeds.iter().map(|seed| seed.address().to_string()).collect();
         let mut config = Config::in_memory("r".parse().unwrap(), id(name), anywhere(last), seeds);
         config.state_dir = dir.path().to_owned();
-        config.tls = Tls { ca: file("ca.pem"), cert: file("host.pem"), key: file("host.key"), lifetime };
+        config.tls =
+            Tls { ca: file("ca.pem"), cert: file("host.pem"), key: file("host.key"), lifetime, ..config.tls };
         config.gossip.interval = Some(Duration::from_millis(100));
         let identity = certificates::load(&config).unwrap();
         let wire = Arc::new(Quic::bind(anywhere(last), anywhere(last), &identity).await.unwrap());

@@ -10,7 +10,7 @@ use node_agent::AgentState;
 use node_state::finding::{Finding, Impact};
 use node_state::text::{duration, some_names};
 
-use super::Certificates;
+use super::{Certificates, grace};
 
 /// How long before the expiry of an absent host's certificate an issuer warns, in seconds.
 const WARNING_S: i64 = 30 * 86_400;
@@ -23,17 +23,28 @@ pub(super) fn own(certificates: &Certificates, state: &AgentState, now: i64) -> 
     let has_expired = certificates.identity.certificate().validity.to < now;
     let problem = certificates.validity_problem(now).filter(|_| has_expired)?;
 
+    // A host that nobody accepts cannot tell whether the region has an issuer.
+    let view = &state.view;
+    let is_alone =
+        view.seeds_unreachable || (view.hosts_up().count() <= 1 && view.remaining_hosts().count() > 1);
+    let goes_on = certificates.identity.trust.has_grace() && view.complete && !is_alone;
+    let validity = certificates.identity.certificate().validity;
+    let problem = grace::problem(&validity, now).filter(|_| goes_on).unwrap_or(problem);
+
     let command = format!("warren hosts readmit {here}");
     let issuer = state.issuer().filter(|issuer| *issuer != here);
     let fix = match issuer {
+        Some(issuer) if goes_on => {
+            format!("If {issuer} is running, run `{command}` there. Otherwise, {}", grace::RESTORE_ISSUER)
+        }
         Some(issuer) => {
             format!("if this machine's clock is right, run `{command}` on {issuer}, or on another issuer")
         }
         None => problem.hint.unwrap_or_default().replace("HOST", here.as_str()),
     };
 
-    let finding = Finding::problem("certificate-unusable", Impact::Trust, here, problem.message, fix)
-        .explains_silence();
+    let finding = Finding::problem("certificate-unusable", Impact::Trust, here, problem.message, fix);
+    let finding = if goes_on { finding.explains_silence_of(issuer) } else { finding.explains_silence() };
     Some(match issuer {
         Some(issuer) => finding.repaired_by(issuer, command).only_if(format!("the clock of {here} is right")),
         None => finding,
@@ -50,16 +61,19 @@ pub(super) fn expired_hosts(certificates: &Certificates, state: &AgentState, now
     });
 
     for (id, host) in state.view.remaining_hosts() {
-        if host.liveness != Liveness::Alive && !host.records.host.issues && has_expired(host, now) {
+        if host.liveness != Liveness::Alive
+            && !host.records.host.issues
+            && is_refused(certificates, host, now)
+        {
             hosts.insert(id.clone());
         }
     }
     hosts
 }
 
-fn has_expired(host: &Host, now: i64) -> bool {
+fn is_refused(certificates: &Certificates, host: &Host, now: i64) -> bool {
     let certificate = host.certificate().and_then(|certificate| HostCertificate::read(&certificate).ok());
-    certificate.is_some_and(|certificate| certificate.validity.to < now)
+    certificate.is_some_and(|of| of.validity.to < now && !certificates.identity.trust.has_grace_for(&of))
 }
 
 /// The problem to report for [`expired_hosts`].

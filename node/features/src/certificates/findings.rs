@@ -11,10 +11,15 @@ use netplumb::netlink::has_carrier;
 use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
-use node_state::text::{count, duration, shell_word};
+use node_state::text::{count, duration, shell_word, some_names};
 
 use super::holders::{awaiting_renewal, host_certificates};
 use super::{Certificates, KEY_IN_BACKUP, REUSED_CA_KEY, expiry};
+
+/// The advice for a region whose CA is lost for good.
+const NEW_CA: &str = "With neither a backup nor that key, create a new CA with `warren region new-ca FILE`";
+/// How long before the end of an issuer's own certificate all hosts warn, in seconds.
+const ISSUER_WARNING_S: i64 = 365 * 86_400;
 
 /// `name_refused` is the reason for which another host has just refused this host's name.
 pub(super) fn all(
@@ -30,8 +35,10 @@ pub(super) fn all(
     let mut findings = Vec::from_iter(no_issuer(certificates, state, now));
     findings.extend(second_region(&certificates.config, view));
 
+    // A host that lacks the new CA cannot be readmitted.
+    let blames_expiry = trusts_clock && !identity.trust.current().is_replacing_ca();
     let expired =
-        if trusts_clock { expiry::expired_hosts(certificates, state, now) } else { BTreeSet::new() };
+        if blames_expiry { expiry::expired_hosts(certificates, state, now) } else { BTreeSet::new() };
     let outdated = outdated_hosts(view);
     let names_all = view
         .remaining_hosts()
@@ -69,8 +76,9 @@ pub(super) fn all(
         )));
     }
     findings.extend(own);
-    if trusts_clock {
+    if blames_expiry {
         findings.extend(expiry::absent_hosts(state, &expired, now));
+        findings.extend(expiring_issuers(&identity.trust.current(), state, now));
     }
     findings.extend(super::limits::findings(state, now));
     findings.extend(authorities(certificates, state));
@@ -104,20 +112,22 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
         return Some(Finding::warning("issuer-dead", silent?, what, fix).follows_from_silence());
     }
 
-    let what = format!(
-        "no host can issue certificates: no host can join, and the region stops working when its certificates \
-         expire (this host's in {})",
-        duration((expires - now).max(0).unsigned_abs())
-    );
+    let outlook = match certificates.config.tls.strict_expiry {
+        true => format!(
+            "With `tls.strict_expiry`, the region stops working when its certificates expire (this host's in {})",
+            duration((expires - now).max(0).unsigned_abs())
+        ),
+        false => "The hosts that know each other go on".to_owned(),
+    };
+    let what = format!("no host can issue certificates: no host can join, and no rule can change. {outlook}");
     let fix = match silent {
         Some(issuer) => format!(
             "Start {issuer}, or check the way to it. If it is gone for good, run `warren up --restore FILE` with its backup on a \
              new machine. If you have only ca.key, copy that to {state_dir} on a host without a limit, and run \
-             `warren hosts add --replace {issuer} USER@HOST` there"
+             `warren hosts add --replace {issuer} USER@HOST` there. {NEW_CA}"
         ),
         None => format!(
-            "Copy the backup of ca.key to {state_dir} on a host without a limit; {KEY_IN_BACKUP}. If there is no backup, \
-             read \"The last issuer is lost\" in the manual"
+            "Copy the backup of ca.key to {state_dir} on a host without a limit; {KEY_IN_BACKUP}. {NEW_CA}"
         ),
     };
     Some(Finding::problem("issuer-missing", Impact::Trust, &state.here.region, what, fix))
@@ -130,6 +140,22 @@ fn authorities(certificates: &Certificates, state: &AgentState) -> Vec<Finding> 
     let ca_host = ca_host(state, &trust);
     let waiting =
         || count(awaiting_renewal(state, &trust, &host_certificates(identity, state)).len(), "host");
+    if trust.is_replacing_ca() {
+        let hosts = awaiting_renewal(state, &trust, &host_certificates(identity, state));
+        if !hosts.is_empty() {
+            let names = some_names(&hosts);
+            let what = format!("the region has a new CA, and these hosts cannot connect without it: {names}");
+            let fix = "Run `warren region adopt FILE` on each, with the file from `warren region new-ca`. Remove those that \
+                       are gone with `warren hosts rm`";
+            let finding = Finding::problem("ca-unadopted", Impact::Trust, names, what, fix);
+            let is_first = state.view.seeds_unreachable;
+            return vec![if is_first {
+                finding.explains_silence()
+            } else {
+                finding.explains_silence_of(hosts)
+            }];
+        }
+    }
     if trust.authorities().is_rotating() {
         let what = format!("a CA rotation is in progress, with {} still to renew", waiting());
         let command = "warren region rotate";
@@ -146,6 +172,23 @@ fn authorities(certificates: &Certificates, state: &AgentState) -> Vec<Finding> 
         on_ca_host(finding, ca_host, &command)
     });
     removals.chain(few_issuers(&state.view, &certificates.config, ca_host)).collect()
+}
+
+/// Nothing renews the certificate that makes a host an issuer, and all that it has issued end with it.
+fn expiring_issuers(trust: &Trust, state: &AgentState, now: i64) -> Option<Finding> {
+    let lasting = trust.without_retiring();
+    let issuers = lasting.issuers().iter().filter(|issuer| lasting.is_authority(&issuer.key));
+    let first = issuers.min_by_key(|issuer| issuer.validity.to)?;
+    let left_s = Some(first.validity.to - now).filter(|left_s| *left_s < ISSUER_WARNING_S)?;
+
+    let host = first.host.as_ref()?;
+    let what = format!(
+        "the right of {host} to issue certificates ends in {}, and those that it has issued end with it",
+        duration(left_s.max(0).unsigned_abs())
+    );
+    let command = "warren region rotate";
+    let finding = Finding::warning("issuer-expiring", host, what, format!("renew it with `{command}`"));
+    Some(on_ca_host(finding, ca_host(state, trust), command))
 }
 
 /// A host with the CA's key: it issues certificates without being listed as an issuer.

@@ -55,11 +55,18 @@ pub fn awaiting_renewal(state: &AgentState, trust: &Trust, certificates: &HostCe
         return Vec::new();
     }
     let mut hosts = hosts_losing_trust(trust, &after, certificates, gossip::unix_s());
+    // Hosts that have gone on without an issuer depend on the old CA although their certificates have expired.
+    if trust.is_replacing_ca() {
+        let old = certificates.iter().filter(|(_, of)| after.verify_when_issued(of, &[]).is_err());
+        hosts = old.map(|(host, _)| host.clone()).collect();
+    }
+
     // During a CA rotation, also include known hosts that are not in the view. A host leaves the view after a day
     // offline, long before its certificate expires.
     let known = keys(state, trust, certificates).into_keys().filter(|host| !is_removed(state, host));
     hosts.extend(
         known.filter(|host| trust.authorities().is_rotating() && !state.view.hosts.contains_key(host)),
     );
+    hosts.sort();
     hosts
 }

@@ -126,9 +126,25 @@ pub fn start_rotation(
     sign(list, ca)
 }
 
+/// Starts replacing a CA whose key is lost. Only a host that is given these statements by hand accepts them.
+/// [`drop_retiring`] completes the replacement.
+pub fn start_replacement(trust: &Trust, new: &Authority) -> Statements {
+    let mut list = trust.authorities().clone();
+    list.cas.push(new.certificate().clone());
+    Statements { revocations: trust.statements().revocations, ..sign(list, new) }
+}
+
 /// Drops the old CA and the retiring issuers. `ca` is the CA that stays; it signs all revocations again.
 pub fn drop_retiring(trust: &Trust, ca: &Authority) -> Statements {
-    let revocations = trust.valid_revocations().map(|revocation| Signed::new(revocation, ca.key())).collect();
+    // A replacement certifies the keys that one host knew, which may have missed a revocation. So none may be obsolete.
+    let newest = trust.cas().last().filter(|_| trust.is_replacing_ca());
+    let earliest = newest.map_or(i64::MIN, |ca| ca.validity.from);
+
+    let mut revocations = Vec::new();
+    for revocation in trust.valid_revocations() {
+        let dated = Revocation { at: revocation.at.max(earliest), ..revocation.clone() };
+        revocations.push(Signed::new(&dated, ca.key()));
+    }
     Statements { revocations, ..sign(trust.without_retiring().authorities().clone(), ca) }
 }
 

@@ -119,11 +119,15 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
     let mut latest_first = Vec::from_iter(absent.iter());
     latest_first.sort_by_key(|(_, host)| Reverse(host.expires));
 
+    // Without an issuer, no certificate is renewed, so its age says nothing about its host.
+    let lost_s = local.journal.host.issuer_contact.grace.as_ref().map(|period| period.since_s);
+    let time_s = lost_s.or(accepted_time_s(local));
+
     for (position, (id, host)) in latest_first.into_iter().enumerate() {
         let is_back = local.gossiped().hosts.get(id).is_some_and(|host| host.liveness.is_up());
         let is_revoked = identity.trust.current().revoked().contains_key(&host.key);
         let is_removed = local.journal.host.removals.hosts.get(id) >= Some(host.generation);
-        let is_old = accepted_time_s(local).is_some_and(|now| now > host.expires + ABSENT_KEPT_S);
+        let is_old = time_s.is_some_and(|time_s| time_s > host.expires + ABSENT_KEPT_S);
         if !(is_back || is_revoked || is_removed || is_old || position >= ABSENT_MAX) {
             continue;
         }

@@ -31,6 +31,8 @@ const POLL: Duration = Duration::from_millis(500);
 /// How long to wait for the last new certificate to reach all hosts. Agents remove any host whose certificate they
 /// cannot verify.
 const SPREAD: Duration = Duration::from_secs(3);
+/// The way back for a host that was left behind.
+const JOIN_AGAIN: &str = "run `warren down` there, and `warren up` with a new token";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum IssuerCommand {
@@ -92,12 +94,12 @@ pub fn change_issuers(client: &Client, command: &IssuerCommand, out: &Output) ->
                     .hint("choose another host, or lift the limit with `warren hosts add --all-networks`"));
             }
             publish(client, &add_issuer(&trust, &ca, host, region.key(host)?, valid_for(CA_LIFETIME))?)?;
-            Ok(report(out, &format!("{host} can issue certificates"), Vec::new()))
+            Ok(report(out, &format!("{host} can issue certificates"), Vec::new(), JOIN_AGAIN))
         }
         IssuerCommand::Rm { host, retire } => {
             publish(client, &retire_issuer(&trust, &retire.signing.ca(&region, &trust)?, host)?)?;
             let left_behind = complete(client, retire)?;
-            Ok(report(out, &format!("{host} is no longer an issuer"), left_behind))
+            Ok(report(out, &format!("{host} is no longer an issuer"), left_behind, JOIN_AGAIN))
         }
     }
 }
@@ -124,6 +126,7 @@ pub fn rotate(
     RotateArgs { restart, retire }: &RotateArgs,
     out: &Output,
 ) -> Result<ExitCode, Error> {
+    wait_after_adoption(client, Duration::from_secs(retire.wait))?;
     let region = current_region(client)?;
     let (trust, dir) = (region.trust()?, retire.signing.dir(&region));
     let (ca, is_new) = match retire.signing.ca(&region, &trust) {
@@ -149,18 +152,38 @@ pub fn rotate(
     } else {
         done += &format!(". None of them has the new key, so keep a copy of {}", dir.join(CA_KEY).display());
     }
-    Ok(report(out, &done, left_behind))
+    let way_back = if trust.is_replacing_ca() { "run `warren region adopt FILE` there" } else { JOIN_AGAIN };
+    Ok(report(out, &done, left_behind, way_back))
 }
 
-/// Reads the region's details. Fails if the agent's view may be outdated.
-fn current_region(client: &Client) -> Result<RegionDetail, Error> {
+/// The first host with a new CA joins the region only some seconds after the second one has got it.
+fn wait_after_adoption(client: &Client, patience: Duration) -> Result<(), Error> {
+    if !client.get::<RegionDetail>("/v1/region")?.trust()?.is_replacing_ca() {
+        return Ok(());
+    }
+
+    let mut progress = Progress::new(output::note);
+    while progress.elapsed() < patience && !checked_status(client)?.ready {
+        progress.waits_for("waiting for another host with the new CA");
+        pause(POLL);
+    }
+    Ok(())
+}
+
+/// Reads the agent's status. Fails if most hosts contradict its clock.
+pub(super) fn checked_status(client: &Client) -> Result<Status, Error> {
     let status: Status = client.get("/v1/status")?;
     // The certificate of an authority lasts for years, and has this clock's dates.
     let clock = status.findings.iter().find(|finding| finding.code == "clock-wrong");
     if let Some(clock) = clock.filter(|_| status.clock_doubted) {
         return Err(Error::unavailable(&clock.what).hint(&clock.fix));
     }
-    if !status.ready {
+    Ok(status)
+}
+
+/// Reads the region's details. Fails if the agent's view may be outdated.
+fn current_region(client: &Client) -> Result<RegionDetail, Error> {
+    if !checked_status(client)?.ready {
         return Err(Error::unavailable("the agent is not ready, so it may not know all hosts")
             .hint("`warren status` shows why"));
     }
@@ -188,13 +211,19 @@ fn complete(client: &Client, args: &RetireArgs) -> Result<Vec<HostId>, Error> {
              command again",
         ));
     }
+    let trust = region.trust()?;
+    if !waiting.is_empty() && !args.force && trust.is_replacing_ca() {
+        return Err(unfinished.hint(
+            "run `warren region adopt FILE` there, or `warren hosts rm` for a host that is gone, and then this command \
+             again. With --force, it finishes now, and they can adopt the file later",
+        ));
+    }
     if !waiting.is_empty() && !args.force {
         return Err(unfinished.hint(
             "the old certificates stay valid. Run this command again when every host is online, or add --force to \
              finish anyway",
         ));
     }
-    let trust = region.trust()?;
     let after = publish(client, &drop_retiring(&trust, &args.signing.ca(&region, &trust)?))?;
     update_files(args.signing.dir(&region), &after.trust()?)?;
     Ok(region.awaiting_renewal)
@@ -213,12 +242,10 @@ fn update_files(dir: &Path, trust: &Trust) -> Result<(), Error> {
     Ok(())
 }
 
-fn report(out: &Output, done: &str, hosts_to_rejoin: Vec<HostId>) -> ExitCode {
+fn report(out: &Output, done: &str, hosts_to_rejoin: Vec<HostId>, way_back: &str) -> ExitCode {
     let changed = AuthoritiesChanged { hosts_to_rejoin };
     out.one(&changed, done, || {
-        let advice = |host| {
-            format!("{host} must join again: run `warren down` there, and `warren up` with a new token")
-        };
+        let advice = |host| format!("{host} must join again: {way_back}");
         [done.to_owned()].into_iter().chain(changed.hosts_to_rejoin.iter().map(advice)).collect()
     });
     ExitCode::SUCCESS

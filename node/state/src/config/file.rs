@@ -130,6 +130,9 @@ struct TlsSection {
     /// renew theirs when 85 days are left. A lifetime below 90 days shortens that schedule in proportion, so a certificate
     /// of 18 days is renewed daily. One of more than 255 days is renewed when a third of it is left.
     lifetime_s: Option<u64>,
+    /// Whether this host refuses expired certificates even while the region has no issuer. The region then stops working
+    /// about 85 days after it has lost the last one. Use the same value on all hosts.
+    strict_expiry: bool,
 }
 
 impl TlsSection {
@@ -144,7 +147,7 @@ impl TlsSection {
             }
             seconds => seconds.map_or(own.lifetime, Duration::from_secs),
         };
-        Ok(Tls { ca, cert, key, lifetime })
+        Ok(Tls { ca, cert, key, lifetime, strict_expiry: self.strict_expiry })
     }
 }
 

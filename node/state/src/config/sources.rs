@@ -20,6 +20,7 @@ pub(super) const KEYS: &[&str] = &[
     "tls.cert",
     "tls.key",
     "tls.lifetime_s",
+    "tls.strict_expiry",
     "underlay.address",
     "underlay.public",
     "underlay.vxlan_port",

@@ -11,7 +11,7 @@ use tests::{Host, Lab, eventually, lab, seconds, want};
 
 use super::region::get;
 
-fn hosts_on<const N: usize>(calendar: &Calendar, lab: &Lab, names: [&str; N]) -> [Host; N] {
+pub fn hosts_on<const N: usize>(calendar: &Calendar, lab: &Lab, names: [&str; N]) -> [Host; N] {
     let hosts = names.map(|name| lab.host(name));
     for host in &hosts {
         calendar.apply_to(host);
@@ -20,7 +20,7 @@ fn hosts_on<const N: usize>(calendar: &Calendar, lab: &Lab, names: [&str; N]) ->
 }
 
 #[track_caller]
-fn wait_for_listing(host: &Host, route: &str, field: &str, expected: &[&str]) {
+pub fn wait_for_listing(host: &Host, route: &str, field: &str, expected: &[&str]) {
     eventually(seconds(30), &format!("{} lists the {route} {expected:?}", host.name()), || {
         let rows = get(host, route);
         want(rows.as_array().unwrap().iter().map(|row| &row[field]).eq(expected), &rows)
@@ -29,7 +29,7 @@ fn wait_for_listing(host: &Host, route: &str, field: &str, expected: &[&str]) {
 
 /// Lets two days pass, in two steps. An agent needs a moment after the first, as chitchat finds the dead hosts by itself.
 #[track_caller]
-fn pass_two_days(calendar: &Calendar, observers: &[&Host]) {
+pub fn pass_two_days(calendar: &Calendar, observers: &[&Host]) {
     calendar.pass(3600);
     for host in observers {
         eventually(seconds(20), "the dead hosts have expired", || {
@@ -332,7 +332,8 @@ fn a_boot_in_1970_lets_no_expired_host_in() {
     wait_for_listing(issuer, "hosts", "host", &["issuer", "valid"]);
 }
 
-fn issue_anew(lab: &Lab, host: &Host) {
+/// Gives a host a certificate of 90 days.
+pub fn issue_anew(lab: &Lab, host: &Host) {
     let region = lab.dir().join("region");
     fs::remove_file(region.join(format!("{}.pem", host.name()))).unwrap();
     host.issue(&region, &["--force", "--days", "90"]).ok();

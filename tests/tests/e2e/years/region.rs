@@ -250,9 +250,9 @@ impl<'a> Region<'a> {
         self.machines[place].web = Some(Web { container, member, _servers: servers });
     }
 
-    fn check_containers(&self) -> Result<(), String> {
+    pub fn check_containers(&self) -> Result<(), String> {
         let webs = Vec::from_iter(self.machines.iter().filter_map(|machine| machine.web.as_ref()));
-        let members = get(self.host(self.issuer), "members");
+        let members = get(self.present().last().unwrap(), "members");
         for server in &webs {
             // A container that started while its host was cut off may have got another address since.
             let row = members.as_array().unwrap().iter().find(|row| row["member"] == server.member.member);

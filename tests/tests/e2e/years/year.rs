@@ -53,14 +53,20 @@ fn events(rng: &mut StdRng) -> Vec<Event> {
 }
 
 /// A guest. It gets a new file only when its host has been replaced.
-struct Visitor {
+pub struct Visitor {
     laptop: Netns,
     /// By the name of the host.
     files: BTreeMap<String, String>,
 }
 
 impl Visitor {
-    fn visit(&mut self, region: &Region<'_>) {
+    /// A guest at the remote site, whom the rules allow to reach the open port.
+    pub fn allowed(lab: &Lab, region: &Region<'_>) -> Visitor {
+        region.host(0).shell(&format!("warren allow --network shop alice.guest web:{OPEN_PORT}")).ok();
+        Visitor { laptop: device_at(lab, &region.site, 200), files: BTreeMap::new() }
+    }
+
+    pub fn visit(&mut self, region: &Region<'_>) {
         let host = region.host(GUESTS_HOST);
         let file = self.files.entry(host.name().to_owned()).or_insert_with(|| guests::add(host, "alice"));
 
@@ -78,8 +84,7 @@ impl Visitor {
 fn live(seed: u64) {
     let lab = Lab::new("year");
     let mut region = Region::new(&lab);
-    let mut visitor = Visitor { laptop: device_at(&lab, &region.site, 200), files: BTreeMap::new() };
-    region.host(0).shell(&format!("warren allow --network shop alice.guest web:{OPEN_PORT}")).ok();
+    let mut visitor = Visitor::allowed(&lab, &region);
     visitor.visit(&region);
 
     for event in events(&mut StdRng::seed_from_u64(seed)) {

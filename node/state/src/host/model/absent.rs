@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use gossip::Limit;
+use gossip::stand_in::is_stand_in;
 use gossip::trust::certificate::HostCertificate;
 use gossip::trust::key::VerifyingKey;
 use gossip::view::Host;
@@ -26,6 +28,9 @@ pub struct AbsentHost {
     pub relay_name: Option<String>,
     /// Its port for networks that block UDP.
     pub tcp_port: Option<u16>,
+    /// The networks that it may use. Missing before 0.10.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    limit: Option<Limit>,
 }
 
 impl AbsentHost {
@@ -42,6 +47,12 @@ impl AbsentHost {
             relay_addresses: host.relay_addresses().to_vec(),
             relay_name: record.relay_name.clone(),
             tcp_port: record.tcp_port,
+            limit: Some(certificate.limit),
         })
+    }
+
+    /// Its limit, if that is known. Only a remote host can have one.
+    pub fn known_limit(&self) -> Option<Limit> {
+        self.limit.clone().or_else(|| (!is_stand_in(self.address)).then(Limit::default))
     }
 }

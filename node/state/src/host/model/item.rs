@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::{
     AbsentHost, AccessLists, Entry, FormerAddresses, Forward, Guest, GuestBook, Inventories, Invitations,
-    LearnedPaths, Removals,
+    IssuerContact, LearnedPaths, Removals,
 };
 use crate::host::policy::{Denials, Enforcement, Rulebook};
 
@@ -39,6 +39,8 @@ pub struct HostItems {
     pub removals: Removals,
     /// The hosts that have been silent for long. The view forgets them after a day.
     pub absent: Arc<BTreeMap<HostId, AbsentHost>>,
+    /// When an issuer was last heard, and whom this host goes on trusting without one.
+    pub issuer_contact: IssuerContact,
     /// Those of the created networks that this host keeps for a creator that is gone.
     pub inherited: BTreeSet<NetworkId>,
     /// The networks that were created here and removed through another host, the latest first.
@@ -76,6 +78,7 @@ impl HostItems {
             (ItemFile::REMOVED_HOSTS, &mut self.removed_hosts),
             (ItemFile::REMOVALS, &mut self.removals),
             (ItemFile::ABSENT, &mut self.absent),
+            (ItemFile::ISSUER_CONTACT, &mut self.issuer_contact),
             (ItemFile::INHERITED, &mut self.inherited),
             (ItemFile::REMOVED_ELSEWHERE, &mut self.removed_elsewhere),
             (ItemFile::INVITATIONS, &mut self.invitations),
@@ -136,6 +139,8 @@ impl ItemFile {
     pub const REMOVALS: Self = Self { name: "removals.json", is_essential: false };
     /// For [`HostItems::absent`].
     pub const ABSENT: Self = Self { name: "absent-hosts.json", is_essential: false };
+    /// For [`HostItems::issuer_contact`].
+    pub const ISSUER_CONTACT: Self = Self { name: "issuer-contact.json", is_essential: false };
     /// For [`HostItems::invitations`].
     pub const INVITATIONS: Self = Self { name: "invitations.json", is_essential: true };
     /// For [`HostItems::rules`].
