@@ -9,10 +9,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use node_api::client::{Client, block_on, member_path};
 use node_features::members::attach::{Netns, ResolvConf};
 use node_state::error::Error;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::UnshareFlags;
@@ -22,6 +24,8 @@ use uuid::Uuid;
 use super::docker::FoundContainer;
 use super::members::{What, call};
 use super::output;
+
+const RESOLVER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 // Default to the process type `run`, so that a one-off command does not receive requests meant for its app.
@@ -46,7 +50,8 @@ pub fn run(client: &Client, args: RunArgs) -> Result<ExitCode, Error> {
     let id = format!("run-{pid}");
     let container = FoundContainer::new(Netns::Pid { id: pid, inode: None }, id.clone());
     let attached = call(client, args.what, container, None)?;
-    let ended = use_resolver(&attached.dns).and_then(|()| wait_for(&args.command, &attached.env));
+    let ended =
+        use_resolver(&attached.dns).and_then(|()| wait_for(&args.command, &attached.env, &attached.dns));
     client.delete_if_exists(&member_path(&network, &id))?;
     Ok(ExitCode::from(ended?))
 }
@@ -110,9 +115,19 @@ fn use_resolver(dns: &ResolvConf) -> Result<(), Error> {
     over().map_err(|e| Error::failed(format!("cannot replace /etc/resolv.conf for the command: {e}")))
 }
 
+/// The kernel drops the mount when a program on the host replaces the file below it, as DHCP clients do.
+fn restore_resolver(dns: &ResolvConf) {
+    let file = rustix::fs::statx(CWD, "/etc/resolv.conf", AtFlags::empty(), StatxFlags::empty());
+    if file.is_ok_and(|file| !file.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        && let Err(error) = use_resolver(dns)
+    {
+        output::error(&error);
+    }
+}
+
 /// Runs the command and returns its exit code, as a shell would: 128 + N after signal N, 127 if it does not exist, 126
 /// if it cannot be run.
-fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, Error> {
+fn wait_for(command: &[OsString], env: &BTreeMap<String, String>, dns: &ResolvConf) -> Result<u8, Error> {
     block_on(async {
         let signals = |e: std::io::Error| Error::failed(format!("cannot handle signals: {e}"));
         let mut terminate = signal(SignalKind::terminate()).map_err(signals)?;
@@ -123,8 +138,10 @@ fn wait_for(command: &[OsString], env: &BTreeMap<String, String>) -> Result<u8, 
             Ok(child) => child,
             Err(error) => return Ok(cannot_run(&command[0], &error)),
         };
+        let mut checks = tokio::time::interval(RESOLVER_CHECK_INTERVAL);
         loop {
             tokio::select! {
+                _ = checks.tick() => restore_resolver(dns),
                 ended = child.wait() => {
                     let status = ended.map_err(|e| Error::failed(e.to_string()))?;
                     return Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u8);

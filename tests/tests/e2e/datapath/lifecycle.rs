@@ -200,6 +200,34 @@ fn warren_run_starts_a_command_as_a_member() {
     lab.assert_clean();
 }
 
+#[test]
+fn warren_run_keeps_its_name_server_when_the_host_replaces_resolv_conf() {
+    let lab = Lab::new("run-dhcp");
+    let hosts = lab.region(&["a"]);
+    let etc = hosts[0].dir().join("etc");
+    std::fs::create_dir(&etc).unwrap();
+    std::fs::write(etc.join("resolv.conf"), "nameserver 192.0.2.1\n").unwrap();
+
+    // The command prints its file once the test has replaced the host's, and the name server is back.
+    let dir = etc.display();
+    let command = format!(
+        "touch {dir}/started; for turn in $(seq 600); do \
+         test -e {dir}/replaced && grep 127.240.0.53 /etc/resolv.conf && exit; sleep 0.05; done; exit 1"
+    );
+    let warren = format!("{} --socket {}", tests::process::warren().display(), hosts[0].socket().display());
+    let run = format!("mount --bind {dir} /etc && {warren} run --network {PN} --app {AP} sh -c '{command}'");
+
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| hosts[0].run("unshare", &["--mount", "sh", "-c", &run]));
+        eventually(seconds(20), "the command runs", || want(etc.join("started").exists(), ()));
+        std::fs::write(etc.join("new"), "nameserver 192.0.2.2\n").unwrap();
+        std::fs::rename(etc.join("new"), etc.join("resolv.conf")).unwrap();
+        std::fs::write(etc.join("replaced"), "").unwrap();
+        assert_eq!(running.join().unwrap().ok().stdout, "nameserver 127.240.0.53\n");
+    });
+    assert_eq!(std::fs::read_to_string(etc.join("resolv.conf")).unwrap(), "nameserver 192.0.2.2\n");
+}
+
 /// An attacker predicts the temporary file names of `warren run`, and plants symlinks to a root-owned file there.
 #[test]
 fn s09_run_does_not_follow_planted_files() {
