@@ -145,8 +145,10 @@ impl Client {
     }
 
     fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Error> {
-        let timeout =
-            || Error::timeout(format!("the agent did not respond within {} s", self.timeout.as_secs()));
+        let timeout = || {
+            Error::timeout(format!("the agent did not respond within {} s", self.timeout.as_secs()))
+                .hint("if it hangs, restart it; containers keep running, and keep their names")
+        };
         block_on(async {
             let response = tokio::time::timeout(self.timeout, self.across_restarts(method, path, body)).await;
             response.unwrap_or_else(|_| Err(timeout()))

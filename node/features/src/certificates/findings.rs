@@ -17,7 +17,8 @@ use super::holders::{awaiting_renewal, host_certificates};
 use super::{Certificates, KEY_IN_BACKUP, REUSED_CA_KEY, expiry};
 
 /// The advice for a region whose CA is lost for good.
-const NEW_CA: &str = "With neither a backup nor that key, create a new CA with `warren region new-ca FILE`";
+const NEW_CA: &str = "With neither a backup nor that key, create a new CA with `warren region new-ca FILE` on one host, \
+                      and run `warren region adopt FILE` on each";
 /// How long before the end of an issuer's own certificate all hosts warn, in seconds.
 const ISSUER_WARNING_S: i64 = 365 * 86_400;
 
@@ -229,7 +230,7 @@ fn few_issuers(view: &View, config: &Config, ca_host: Option<&HostId>) -> Option
         let fix = format!(
             "start it, or check the way to it; only if it is gone for good, run `warren up --restore FILE` with its \
              backup on a new machine, or else copy its ca.key to another host's state directory, and run \
-             `warren hosts add --replace {only} USER@HOST` there"
+             `warren hosts add --replace {only} USER@HOST` there. {NEW_CA}"
         );
         return Some(
             Finding::warning("issuer-dead", only, what + ", and it is dead", fix).follows_from_silence(),

@@ -103,6 +103,10 @@ pub fn create(client: &Client, args: &NewCaArgs, out: &Output) -> Result<ExitCod
     for (host, last) in last_certificates(&region) {
         let is_alive =
             host == region.host || rows.iter().any(|row| row.host == host && row.liveness == "alive");
+        if is_alive && region.issuing.contains(&host) && !trust.is_replacing_ca() {
+            output::note(&format!("the issuer {host} is alive: a new CA is needed only if ca.key is lost"));
+        }
+
         if !is_alive && region.issuing.contains(&host) {
             left_out.insert(host, "it is a lost issuer");
         } else if !is_alive && last.expires < lost_s {

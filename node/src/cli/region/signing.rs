@@ -30,14 +30,22 @@ impl SigningArgs {
     pub fn ca(&self, region: &RegionDetail, trust: &Trust) -> Result<Authority, Error> {
         let dir = self.dir(region);
         certificates::authority(dir, None, trust)?.ok_or_else(|| {
+            if trust.is_replacing_ca() {
+                return Error::permission_denied(format!("{} does not contain the new CA's key", dir.display()))
+                    .hint("run the command on the host on which you ran `warren region new-ca`");
+            }
             if trust.authorities().is_rotating() {
                 return Error::permission_denied(format!("{} does not contain the new CA's key", dir.display())).hint(
                     "use the directory in which the rotation started, which holds ca-next.key. If that file is lost, run \
                      `warren region rotate --restart`",
                 );
             }
-            Error::permission_denied(format!("{} does not contain the CA key for region {}", dir.display(), region.region))
-                .hint("run the command on the region's first host, or use `--dir` with the directory containing ca.key")
+
+            let mut hint = "run the command on the region's first host, or use `--dir` with the directory containing ca.key".to_owned();
+            if dir.join(certificates::NEXT_CA_KEY).exists() {
+                hint += ". After `warren region new-ca FILE`, first run `warren region adopt FILE` here";
+            }
+            Error::permission_denied(format!("{} does not contain the CA key for region {}", dir.display(), region.region)).hint(hint)
         })
     }
 

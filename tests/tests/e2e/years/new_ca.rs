@@ -57,6 +57,11 @@ fn a_new_ca_keeps_containers_rules_limits_guests_and_revocations() {
     assert_eq!(written["left_out"], json!({ "vps1": "it is a lost issuer" }));
     keeper.shell("warren hosts rm vps1").ok();
 
+    eventually(seconds(30), "a rotation that is too early is refused", || {
+        let early = keeper.shell("warren region rotate");
+        want(early.code == 5 && early.stderr.contains("first run `warren region adopt FILE`"), early)
+    });
+
     keeper.shell(&adopt).ok();
     wait_for_finding(keeper, ("ca-unadopted", "home4, vps3"), seconds(30));
     keeper.wait_hosts(1);
@@ -66,6 +71,11 @@ fn a_new_ca_keeps_containers_rules_limits_guests_and_revocations() {
     wait_for_finding(keeper, ("ca-unadopted", "without it: home4."), seconds(30));
     keeper.wait_ready();
     keeper.shell("warren region rotate --wait 1").refused(124, &["home4", "warren region adopt FILE"]);
+    region.host(2).wait_ready();
+    region
+        .host(2)
+        .shell("warren region rotate")
+        .refused(5, &["the host on which you ran `warren region new-ca`"]);
 
     region.power_on(HOME);
     let keeper = region.host(1);
