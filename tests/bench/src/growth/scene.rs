@@ -120,12 +120,15 @@ impl GrowthScene {
     pub fn stand_in(&self) -> io::Result<StandInCost> {
         let engine = self.hosts[0].engine_pid().ok_or_else(|| io::Error::other("no engine runs"))?;
         let before_mb = cost::resident_mb(engine)?;
-        let name = format!("1.web.{}.{}.{ZONE}", stub_hosts::app(1), stub_hosts::network(0));
+        let name = format!("{}.{}.{ZONE}", stub_hosts::app(1), stub_hosts::network(0));
+
+        let of_agent = self.members[0][0].lookup(&name, RecordType::A)?;
 
         self.hosts[0].kill_agent();
         let (reply, first_answer) = timed(|| self.members[0][0].lookup(&name, RecordType::A));
-        if reply?.addresses.is_empty() {
-            return Err(io::Error::other(format!("{name} does not resolve")));
+        let of_engine = reply?;
+        if of_engine.addresses.is_empty() || of_engine.addresses.len() != of_agent.addresses.len() {
+            return Err(io::Error::other(format!("{name} was {of_agent:?}, and is {of_engine:?}")));
         }
 
         let mut saved_bytes = 0;
