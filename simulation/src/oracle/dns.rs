@@ -7,8 +7,9 @@ use std::sync::Arc;
 use anyhow::ensure;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
+use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
-use gossip::view::RecordSource;
+use gossip::view::{RecordSource, TunnelState};
 use node::agent::AgentState;
 use node::dns::SavedNames;
 use node::host::projection::host_of_member;
@@ -150,6 +151,23 @@ impl ListedMember {
         listed
     }
 
+    /// A dead host without a member to probe is not known to be down.
+    fn reach_in(&self, view: &View) -> Reach {
+        let Some(host) = view.hosts.get(&self.host) else { return Reach::Normal };
+        let has_target = live_members(view).any(|other| {
+            other.network == self.network
+                && *other.host == self.host
+                && other.record.state == MemberState::Ready
+        });
+
+        let is_unprobed =
+            host.liveness == Liveness::Dead && host.tunnel == TunnelState::Unknown && !has_target;
+        match reach(view, &self.host) {
+            Reach::Down if is_unprobed => Reach::WithoutAgent,
+            reach => reach,
+        }
+    }
+
     /// Whether the view has nothing newer about its host than what was on disk.
     pub fn is_unheard(&self, view: &View) -> bool {
         match view.hosts.get(&self.host) {
@@ -219,8 +237,7 @@ fn names_of_view(
     for member in unheard {
         let holder = holders.get(&(member.network, member.address));
         let is_free = holder.is_none_or(|holder| replaced.contains(&(member.network, holder.host)));
-        let reach =
-            if view.hosts.contains_key(&member.host) { reach(view, &member.host) } else { Reach::Normal };
+        let reach = member.reach_in(view);
         if is_free && reach != Reach::Down {
             listed.push(ListedMember {
                 rank: NameRank::of(reach, member.rank == NameRank::Unfit),

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use gossip::id::{HostId, NetworkId};
-use gossip::view::RecordSource;
+use gossip::record::MemberState;
+use gossip::view::{RecordSource, TunnelState};
 use gossip::{Liveness, View};
 use node_state::host::allocation::Ledger;
 use node_state::host::projection::{HostReach, host_of_member, zone_member};
@@ -31,10 +32,13 @@ struct InheritedZone {
 struct UnheardHost {
     reach: HostReach,
     is_suspect: bool,
+    /// Whether it is down only because no probe has a result.
+    lacks_probe: bool,
 }
 
 impl UnheardHost {
-    const UNKNOWN: UnheardHost = UnheardHost { reach: HostReach::Normal, is_suspect: false };
+    const UNKNOWN: UnheardHost =
+        UnheardHost { reach: HostReach::Normal, is_suspect: false, lacks_probe: false };
 
     /// None if the view knows the host's members.
     fn in_view(view: &View, name: &HostId) -> Option<UnheardHost> {
@@ -43,7 +47,8 @@ impl UnheardHost {
         };
         let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead);
         let is_unheard = host.source == RecordSource::Disk && !view.removed_hosts.contains_key(name);
-        is_unheard.then(|| UnheardHost { reach: HostReach::of(view, host), is_suspect })
+        let lacks_probe = host.liveness == Liveness::Dead && host.tunnel == TunnelState::Unknown;
+        is_unheard.then(|| UnheardHost { reach: HostReach::of(view, host), is_suspect, lacks_probe })
     }
 }
 
@@ -96,12 +101,13 @@ impl InheritedZones {
         }
 
         let inherited = zone.members.get(&address)?;
-        let host = self.unheard_host(zone, &host_of_member(inherited)?)?;
+        let name = host_of_member(inherited)?;
+        let host = self.unheard_host(zone, &name)?;
         let preference = match host.reach {
-            HostReach::Down => return None,
+            HostReach::Down if !host.lacks_probe || can_probe(view, &name, network) => return None,
             HostReach::Blocked => Preference::Blocked,
             _ if inherited.preference == Preference::Unhealthy => Preference::Unhealthy,
-            HostReach::WithoutAgent => Preference::WithoutAgent,
+            HostReach::WithoutAgent | HostReach::Down => Preference::WithoutAgent,
             HostReach::Normal => Preference::Normal,
         };
         Some(ZoneMember { preference, suspect: host.is_suspect, ..ZoneMember::clone(inherited) })
@@ -111,4 +117,10 @@ impl InheritedZones {
     fn unheard_host(&self, zone: &InheritedZone, host: &HostId) -> Option<UnheardHost> {
         self.hosts.get(host).copied().filter(|_| zone.hosts.contains(host))
     }
+}
+
+/// Probes go only to members that the view has.
+fn can_probe(view: &View, host: &HostId, network: NetworkId) -> bool {
+    let mut members = view.hosts.get(host).into_iter().flat_map(|host| host.records.members.iter());
+    members.any(|((of, _), record)| *of == network && record.state == MemberState::Ready)
 }

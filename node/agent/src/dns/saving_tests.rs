@@ -140,6 +140,21 @@ async fn an_old_view_from_disk_does_not_replace_the_saved_members() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dead_host_keeps_its_saved_members_only_if_the_view_has_none_to_probe() {
+    for (in_view, expected) in [(vec![], vec![1, 3]), (vec![2], vec![1])] {
+        let store = MemoryNames::default();
+        follow(&mut store.service(), &view_with([3]));
+
+        let mut stored = view_with(in_view);
+        let host = stored.hosts.get_mut(&"b".parse::<gossip::id::HostId>().unwrap()).unwrap();
+        host.source = RecordSource::Disk;
+        host.liveness = Liveness::Dead;
+        follow(&mut store.service(), &stored);
+        assert_eq!(store.members(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn names_that_cannot_be_saved_are_reported_and_do_not_become_outdated() {
     let store = MemoryNames::default();
     let mut service = store.service();

@@ -8,7 +8,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 use tests::clients::dns::{self, Poll};
-use tests::faults::victim::CalledApp;
+use tests::faults::victim::{CalledApp, VictimRegion};
 use tests::workloads::calls::{Call, Caller};
 use tests::{Host, Lab, eventually, patience, process, seconds, wait, want};
 
@@ -90,6 +90,23 @@ fn calls_by_name_go_on_while_all_agents_die_and_return_one_by_one() {
         let found = client.container.addresses("late.shop.internal");
         want(found.is_empty(), found)
     });
+}
+
+/// The agents die before they have saved views with these members, so the first ones that return can probe none.
+#[test]
+fn hosts_without_an_agent_keep_their_names_when_two_other_agents_are_back() {
+    let lab = Lab::new("two-back");
+    let region = VictimRegion::start(&lab, |_| ());
+    let caller = region.call();
+    region.hosts().for_each(Host::kill_agent);
+
+    region.near.start_agent();
+    region.near.wait_serving();
+    region.wait_for("liveness", "dead");
+    region.spare.start_agent();
+    region.near.wait_hosts(2);
+    wait::pause(seconds(4));
+    assert_none_failed(&caller.stop());
 }
 
 #[test]
