@@ -93,9 +93,10 @@ pub(super) async fn probe_tunnels<K: Kernel>(
     }
 }
 
+/// The records of an agent that is back arrive before its heartbeats count.
 fn has_new_liveness(before: &View, view: &View) -> bool {
     let mut changed = view.host_changes_since(before).filter_map(|change| change.old.zip(change.new));
-    changed.any(|(old, new)| old.liveness != new.liveness)
+    changed.any(|(old, new)| old.liveness != new.liveness || old.generation != new.generation)
 }
 
 async fn run_batch(

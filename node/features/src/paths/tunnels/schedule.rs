@@ -64,6 +64,8 @@ impl ProbeSchedule {
                 history.is_urgent = true;
                 history.is_in_doubt = !is_heard;
             }
+            // A dead host has no names until a probe is answered.
+            history.is_urgent |= target.liveness == Liveness::Dead && history.probed_at_tick.is_none();
             history.is_agent_heard = is_heard;
             history.is_expired = target.liveness == Liveness::Expired;
         }

@@ -105,3 +105,14 @@ fn an_expired_host_keeps_its_peers_through_a_short_outage_but_not_a_long_one() {
     region.probe(TunnelReply::Lost);
     assert_eq!(region.states(), []);
 }
+
+#[test]
+fn a_dead_host_that_was_never_probed_does_not_wait_for_a_tick() {
+    let mut region = ProbedRegion::new(1);
+    let target = TunnelTarget { liveness: Liveness::Dead, is_remote: false, pairs: Vec::new() };
+    region.targets = [("new".parse().unwrap(), target)].into();
+    region.turn(Liveness::Dead);
+
+    assert_eq!(region.probe(TunnelReply::Udp), 0);
+    assert_eq!(region.states(), [TunnelState::Answers]);
+}
