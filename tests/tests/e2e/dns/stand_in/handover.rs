@@ -34,6 +34,19 @@ fn assert_none_failed(calls: &[Call]) {
     assert!(calls.len() > 50 && failed.is_empty(), "of {} calls: {failed:?}", calls.len());
 }
 
+/// Returns when the new engine has closed the sockets that it does not use.
+#[track_caller]
+fn replace_engine_and_kill_agent(host: &Host) {
+    host.kill_engine();
+    eventually(seconds(20), "the engine is replaced", || {
+        let restarts = host.metric("warren_engine_restarts_total", &[]);
+        want(restarts == 1.0, restarts)
+    });
+
+    host.kill_agent();
+    wait::pause(seconds(3));
+}
+
 /// Starts an agent that counts as starting in a loop, and so puts its join off.
 fn start_with_postponed_join(host: &Host) {
     for _ in 0..2 {
@@ -199,13 +212,7 @@ fn a_new_engine_gets_the_names_and_a_reset_ends_them() {
     let client = CalledApp::start(host, "client", &[]);
     wait_for_address(&client, "client", &client);
 
-    host.kill_engine();
-    eventually(seconds(20), "the engine is replaced", || {
-        let restarts = host.metric("warren_engine_restarts_total", &[]);
-        want(restarts == 1.0, restarts)
-    });
-    host.kill_agent();
-    wait::pause(seconds(3));
+    replace_engine_and_kill_agent(host);
     wait_for_address(&client, "client", &client);
 
     let config = host.write_config().display().to_string();
@@ -230,13 +237,7 @@ pub fn mix_with(old: &Path) {
     wait_for_no_name_server(&client);
 
     host.restart_agent();
-    host.kill_engine();
-    eventually(seconds(20), "the engine is replaced", || {
-        let restarts = host.metric("warren_engine_restarts_total", &[]);
-        want(restarts == 1.0, restarts)
-    });
-    host.kill_agent();
-    wait::pause(seconds(3));
+    replace_engine_and_kill_agent(&host);
     wait_for_address(&client, "client", &client);
 
     // After a rollback, the new engine must not answer from names that nobody updates.
