@@ -71,7 +71,7 @@ impl SpareSockets {
     /// Opens the sockets for the host's name servers, which listen on port 53 or on `other_ports`.
     ///
     /// # Errors
-    /// The kernel refuses an IPv4 socket.
+    /// The kernel refuses an IPv4 socket. Recent kernels refuse its filter without CAP_NET_ADMIN.
     pub fn open_on_host(other_ports: &[u16]) -> io::Result<Vec<OwnedFd>> {
         let mut ports = vec![DNS_PORT];
         ports.extend(other_ports);

@@ -20,8 +20,15 @@ fn reply_to(query: &[u8]) -> Vec<u8> {
     reply
 }
 
+/// Recent kernels filter a TCP socket only for a process with CAP_NET_ADMIN. `.ci/schedule` lists the test as skipped.
+fn if_permitted(opened: io::Result<Vec<OwnedFd>>) -> Vec<OwnedFd> {
+    let is_refused = opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    assert!(!is_refused, "this test lacks the right to filter TCP sockets (CAP_NET_ADMIN)");
+    opened.unwrap()
+}
+
 fn spare_for(server: SocketAddr) -> SpareSockets {
-    SpareSockets::adopt(&SpareSockets::open_on_host(&[server.port()]).unwrap(), None).unwrap()
+    SpareSockets::adopt(&if_permitted(SpareSockets::open_on_host(&[server.port()])), None).unwrap()
 }
 
 async fn answer_streams(server: TcpListener) {
@@ -68,7 +75,7 @@ async fn a_query_after_a_pause_has_another_port_and_the_same_source() {
     let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap();
     let source = Ipv4Addr::new(127, 240, 0, 11);
-    let descriptors = open_family(Domain::IPV4, 1, &[address.port()]).unwrap();
+    let descriptors = if_permitted(open_family(Domain::IPV4, 1, &[address.port()]));
 
     let mut ports = BTreeSet::new();
     for _ in 0..2 {
@@ -120,7 +127,7 @@ async fn a_few_tcp_sockets_serve_many_queries_also_after_failures() {
 async fn a_spare_socket_cannot_connect_to_another_port() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap();
-    let descriptors = SpareSockets::open_on_host(&[]).unwrap();
+    let descriptors = if_permitted(SpareSockets::open_on_host(&[]));
     let spare = SpareSockets::adopt(&descriptors, None).unwrap();
 
     for descriptor in &descriptors {
