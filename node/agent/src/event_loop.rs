@@ -8,7 +8,7 @@ use gossip::pause::pausable;
 use gossip::record::{HostRecord, Key, Record};
 use gossip::{Change, Gossip, PublishErrors};
 use netplumb::kernel::Kernel;
-use node_state::host::allocation::Ledger;
+use node_state::host::allocation::ChangedNetworks;
 use node_state::host::model::{Item, ItemId, Journal};
 use node_state::host::{Event, HostState, KernelStatus, Target};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -54,7 +54,7 @@ pub struct RunningLoop {
 impl RunningLoop {
     /// Starts the loop. `stored` is what the store has of the journal.
     pub fn start<K: Kernel, S: Store + Clone>(
-        local: HostState,
+        mut local: HostState,
         dns: DnsService,
         kernel: Arc<K>,
         (store, stored): (S, BTreeMap<ItemId, Item>),
@@ -68,9 +68,9 @@ impl RunningLoop {
         let persisting =
             tokio::spawn(pausable(persist(store.clone(), stored, journals, report, local.metrics.clone())));
         let (events, logs) = watch::channel(Arc::default());
-        let networks = Ledger::from_view(local.gossiped()).networks;
-        let (state, states) =
-            watch::channel(AgentState { view: local.gossiped().clone(), networks, ..AgentState::of(&local) });
+        // Features may read a snapshot before the loop runs, and need this host's members in its view.
+        let restored = local.update();
+        let (state, states) = watch::channel(AgentState::of(&local));
         let ((jobs, submitted), (stop, stopped)) = (mpsc::channel(JOBS_MAX), oneshot::channel());
         let gossip = GossipSlot::default();
         let handle = Handle {
@@ -96,7 +96,7 @@ impl RunningLoop {
             state,
         };
         let (task, events) = (
-            tokio::spawn(pausable(event_loop.run(submitted, stopped))),
+            tokio::spawn(pausable(event_loop.run(restored, submitted, stopped))),
             tokio::spawn(save_events(store, logs)),
         );
         (RunningLoop { stop: Some(stop), task, events, persisting, gossip, _tasks: tasks }, handle)
@@ -127,13 +127,14 @@ impl Drop for RunningLoop {
 impl EventLoop {
     async fn run(
         mut self,
+        restored: ChangedNetworks,
         mut jobs: mpsc::Receiver<Job>,
         mut stop: oneshot::Receiver<()>,
     ) -> (HostState, DnsService) {
         let mut tick = interval(TICK);
         // Wake often enough to detect a stall before this host acts as a coordinator again.
         let mut stall_check = interval(TICK.min(self.local.settings.timings.stabilization / 2));
-        self.update().await;
+        self.pass_on(&restored).await;
         loop {
             let (job, is_tick) = tokio::select! {
                 _ = &mut stop => return (self.local, self.dns),
@@ -166,6 +167,11 @@ impl EventLoop {
 
     async fn update(&mut self) {
         let changed = self.local.update();
+        self.pass_on(&changed).await;
+    }
+
+    /// Hands the updated state to the disk, gossip, the kernel, DNS and the features.
+    async fn pass_on(&mut self, changed: &ChangedNetworks) {
         let (local, gossip) = (&self.local, self.gossip.borrow().clone());
         self.journal.write(&local.journal);
         if let Some(gossip) = &gossip {
@@ -178,7 +184,7 @@ impl EventLoop {
             local.view(),
             &local.resources().ledger,
             &local.journal,
-            &changed,
+            changed,
             ReachableNames::of(local),
         );
         if !Arc::ptr_eq(&self.events.borrow(), &local.events.log()) {

@@ -124,6 +124,22 @@ async fn a_record_that_cannot_be_published_blocks_no_other() {
     assert_eq!(shows(&host, ready).await.unpublished.len(), 1, "the record is still reported");
 }
 
+/// A feature that empties the kernel's counters as it starts has to know whose they are.
+#[tokio::test(start_paused = true)]
+async fn the_first_snapshot_of_a_restarted_agent_has_its_own_members() {
+    let network = MemoryNetwork::new();
+    let kernel = kernel(1);
+    let store = MemoryStore::default();
+    let first = agent(&network, 1, &kernel, store.clone(), gossip::unix_ns).await;
+    let (entry, _) = first.members.clone().attach(call(&kernel, NetworkId::random(), "c")).await.unwrap();
+    drop(first);
+
+    let second = agent(&network, 1, &kernel, store, gossip::unix_ns).await;
+    let state = second.handle.snapshot();
+    assert_eq!(state.view.members_in(entry.network).count(), 1);
+    assert!(state.networks.get(entry.network).is_some());
+}
+
 #[tokio::test(start_paused = true)]
 async fn on_a_full_disk_an_agent_joins_and_its_dead_containers_end() {
     let (network, kernel, store) = (MemoryNetwork::new(), kernel(1), MemoryStore::default());
