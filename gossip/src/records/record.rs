@@ -26,7 +26,7 @@ use crate::id::{AppId, HostId, IdOrName, MemberId, Name, NetworkId, ProcessType,
 
 pub use discovery::Discovery;
 pub use malformed::MalformedRecord;
-pub use network::{DEFAULT_IFNAME_PREFIX, Keeper, NetworkRecord, Setting, Toggle};
+pub use network::{DEFAULT_IFNAME_PREFIX, Keeper, NetworkRecord, NetworkSettings, Setting, Toggle};
 pub use services::Services;
 
 /// The record format that this version writes, and the newest that it can read.

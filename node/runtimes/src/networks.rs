@@ -153,14 +153,14 @@ impl WantedNetworks {
             };
             let (_, subnet) = named.entry(name).or_insert((*id, Some(record.subnet)));
             *subnet = subnet.filter(|subnet| *subnet == record.subnet);
-            if record.internal.is_some() {
+            if record.settings.internal.is_some() {
                 with_setting.insert(*id);
             }
         }
 
         let mut internal = BTreeMap::new();
         for id in with_setting {
-            if let Some(setting) = state.networks.get(id).and_then(|record| record.internal) {
+            if let Some(setting) = state.networks.get(id).and_then(|record| record.settings.internal) {
                 internal.insert(id, !setting.disabled);
             }
         }

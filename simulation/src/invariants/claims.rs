@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail, ensure};
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{MemberRecord, MemberState, NetworkRecord};
+use gossip::record::{MemberRecord, MemberState, NetworkRecord, NetworkSettings};
 use gossip::view::Host;
 use tokio::time::Instant;
 
@@ -161,18 +161,15 @@ fn check_networks(view: &View) -> anyhow::Result<()> {
             };
             if host.records.members.iter().any(is_live) {
                 let live: &NetworkRecord = live_records.entry(*network).or_insert(record);
-                let has_same_settings = live.balance == record.balance && live.created == record.created;
+                let has_same_settings =
+                    live.settings.balance == record.settings.balance && live.created == record.created;
                 ensure!(has_same_settings, "{id} has {record:?} for {network}, not {live:?}");
             }
 
             // Each host says in `keeper` why it publishes the network itself.
             let keeper = expected.keeper.clone();
-            let record = &NetworkRecord {
-                balance: expected.balance,
-                created: expected.created,
-                keeper,
-                ..record.clone()
-            };
+            let settings = NetworkSettings { balance: expected.settings.balance, ..record.settings.clone() };
+            let record = &NetworkRecord { settings, created: expected.created, keeper, ..record.clone() };
             ensure!(*expected == record, "{network} is {record:?} for {id}, but {expected:?} for {first}");
             let holder = *vnis.entry(record.vni).or_insert(*network);
             ensure!(holder == *network, "{network} and {holder} share VNI {}", record.vni);

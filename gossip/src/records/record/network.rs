@@ -27,6 +27,23 @@ pub struct NetworkRecord {
     /// Whether names of the network's members have AAAA records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv6: bool,
+    /// What any of the network's hosts can change.
+    #[serde(flatten)]
+    pub settings: NetworkSettings,
+    /// False once a host keeps the network only for its settings, and true if somebody creates it after that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<bool>,
+    /// Set by a host that publishes the network even without members. Unlike the other fields, it differs between hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeper: Option<Keeper>,
+    /// Fields added by newer versions.
+    #[serde(flatten)]
+    pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+/// The settings of a network. Each has its own counter, so hosts can change different ones at the same time.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkSettings {
     /// Whether queries for names outside the network's zone are forwarded. `None` means that they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Toggle>,
@@ -45,15 +62,45 @@ pub struct NetworkRecord {
     /// How the names of new members' interfaces start. `None` means `wg`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname_prefix: Option<Setting<IfnamePrefix>>,
-    /// False once a host keeps the network only for its settings, and true if somebody creates it after that.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub created: Option<bool>,
-    /// Set by a host that publishes the network even without members. Unlike the other fields, it differs between hosts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keeper: Option<Keeper>,
-    /// Fields added by newer versions.
-    #[serde(flatten)]
-    pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+impl NetworkSettings {
+    /// The later value of each setting.
+    #[must_use]
+    pub fn merge(self, other: NetworkSettings) -> NetworkSettings {
+        NetworkSettings {
+            forwarding: self.forwarding.max(other.forwarding),
+            requests: self.requests.max(other.requests),
+            balance: self.balance.max(other.balance),
+            internal: self.internal.max(other.internal),
+            domains: self.domains.max(other.domains),
+            ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
+        }
+    }
+
+    /// Whether each setting is at least as new as the other one.
+    pub fn includes(&self, other: &NetworkSettings) -> bool {
+        self.clone().merge(other.clone()) == *self
+    }
+
+    fn counters(&self) -> impl Iterator<Item = u64> {
+        // Without `..`, so that a new setting cannot be forgotten.
+        let NetworkSettings { forwarding, requests, balance, internal, domains, ifname_prefix } = self;
+        let toggles = [forwarding, requests, balance, internal].into_iter().flatten();
+        toggles
+            .map(|toggle| toggle.counter)
+            .chain(domains.as_ref().map(|setting| setting.counter))
+            .chain(ifname_prefix.as_ref().map(|setting| setting.counter))
+    }
+
+    fn counters_mut(&mut self) -> impl Iterator<Item = &mut u64> {
+        let NetworkSettings { forwarding, requests, balance, internal, domains, ifname_prefix } = self;
+        let toggles = [forwarding, requests, balance, internal].into_iter().flatten();
+        toggles
+            .map(|toggle| &mut toggle.counter)
+            .chain(domains.as_mut().map(|setting| &mut setting.counter))
+            .chain(ifname_prefix.as_mut().map(|setting| &mut setting.counter))
+    }
 }
 
 /// Why a host keeps a network, with that host's node id. Older agents copy this field from other hosts' records, so it
@@ -77,12 +124,7 @@ impl NetworkRecord {
             subnet,
             name: None,
             ipv6: false,
-            forwarding: None,
-            requests: None,
-            balance: None,
-            internal: None,
-            domains: None,
-            ifname_prefix: None,
+            settings: NetworkSettings::default(),
             created: None,
             keeper: None,
             unknown,
@@ -91,27 +133,27 @@ impl NetworkRecord {
 
     /// Whether queries for names outside of the zone are forwarded.
     pub fn forwards(&self) -> bool {
-        self.forwarding.is_none_or(|setting| !setting.disabled)
+        self.settings.forwarding.is_none_or(|setting| !setting.disabled)
     }
 
     /// Whether the network's apps have stable addresses.
     pub fn balances(&self) -> bool {
-        self.balance.is_some_and(|setting| !setting.disabled)
+        self.settings.balance.is_some_and(|setting| !setting.disabled)
     }
 
     /// Whether the network gives its containers no route to the outside.
     pub fn is_internal(&self) -> bool {
-        self.internal.is_some_and(|setting| !setting.disabled)
+        self.settings.internal.is_some_and(|setting| !setting.disabled)
     }
 
     /// Whether agents observe the HTTP requests to the network's members.
     pub fn observes_requests(&self) -> bool {
-        self.requests.is_some_and(|setting| !setting.disabled)
+        self.settings.requests.is_some_and(|setting| !setting.disabled)
     }
 
     /// The domains in which the members' names with dots resolve on every host.
     pub fn domains(&self) -> impl Iterator<Item = &DomainName> {
-        self.domains.iter().flat_map(|setting| &setting.value)
+        self.settings.domains.iter().flat_map(|setting| &setting.value)
     }
 
     /// Whether a member's name with dots resolves on every host.
@@ -121,7 +163,7 @@ impl NetworkRecord {
 
     /// How the names of new members' interfaces start.
     pub fn ifname_prefix(&self) -> &str {
-        self.ifname_prefix.as_ref().map_or(DEFAULT_IFNAME_PREFIX, |setting| setting.value.as_str())
+        self.settings.ifname_prefix.as_ref().map_or(DEFAULT_IFNAME_PREFIX, |setting| setting.value.as_str())
     }
 
     /// Checks VNI and subnet.
@@ -140,15 +182,7 @@ impl NetworkRecord {
     /// The record in which each setting with at least this counter has the counter 0, and so loses to any other.
     #[must_use]
     pub fn with_settings_below(mut self, bound: u64) -> NetworkRecord {
-        let counters = [
-            self.forwarding.as_mut().map(|setting| &mut setting.counter),
-            self.requests.as_mut().map(|setting| &mut setting.counter),
-            self.balance.as_mut().map(|setting| &mut setting.counter),
-            self.internal.as_mut().map(|setting| &mut setting.counter),
-            self.domains.as_mut().map(|setting| &mut setting.counter),
-            self.ifname_prefix.as_mut().map(|setting| &mut setting.counter),
-        ];
-        for counter in counters.into_iter().flatten().filter(|counter| **counter >= bound) {
+        for counter in self.settings.counters_mut().filter(|counter| **counter >= bound) {
             *counter = 0;
         }
         self
@@ -156,26 +190,12 @@ impl NetworkRecord {
 
     /// Whether each of its settings is at least as new as that of another record.
     pub fn has_settings_of(&self, other: &NetworkRecord) -> bool {
-        self.forwarding >= other.forwarding
-            && self.requests >= other.requests
-            && self.balance >= other.balance
-            && self.internal >= other.internal
-            && self.domains >= other.domains
-            && self.ifname_prefix >= other.ifname_prefix
+        self.settings.includes(&other.settings)
     }
 
     /// The counter of the latest setting; 0 if there is none.
     pub fn settings_counter(&self) -> u64 {
-        let settings = [
-            self.forwarding
-                .max(self.requests)
-                .max(self.balance)
-                .max(self.internal)
-                .map(|setting| setting.counter),
-            self.domains.as_ref().map(|setting| setting.counter),
-            self.ifname_prefix.as_ref().map(|setting| setting.counter),
-        ];
-        settings.into_iter().flatten().fold(0, u64::max)
+        self.settings.counters().max().unwrap_or(0)
     }
 }
 

@@ -21,7 +21,8 @@ fn closed() -> Record {
     match network() {
         Record::Network(id, record) => {
             let forwarding = Some(Toggle { counter: 9, disabled: true });
-            Record::Network(id, NetworkRecord { forwarding, ..record })
+            let settings = NetworkSettings { forwarding, ..NetworkSettings::default() };
+            Record::Network(id, NetworkRecord { settings, ..record })
         }
         other => other,
     }
@@ -249,4 +250,20 @@ proptest::proptest! {
         let refused = Record::decode("a", &key, &value).is_err();
         proptest::prop_assert!(refused);
     }
+}
+
+#[test]
+fn the_settings_of_a_network_are_fields_of_its_record() {
+    let text = concat!(
+        r#"{"c":3,"vni":7,"subnet":"10.240.0.0/22","ipv6":true,"#,
+        r#""forwarding":{"c":4,"disabled":true},"requests":{"c":5,"disabled":false},"#,
+        r#""balance":{"c":6,"disabled":false},"internal":{"c":7,"disabled":false},"#,
+        r#""domains":{"c":8,"value":["shop.lan"]},"ifname_prefix":{"c":9,"value":"eth"},"#,
+        r#""created":true,"later":1}"#,
+    );
+    let record: NetworkRecord = serde_json::from_str(text).unwrap();
+
+    assert_eq!(Vec::from_iter(record.unknown.keys()), ["later"]);
+    assert_eq!(record.settings_counter(), 9);
+    assert_eq!(serde_json::to_string(&record).unwrap(), text);
 }

@@ -108,7 +108,7 @@ async fn a_container_forwards_other_names_only_if_all_its_networks_do() {
         members[1].network = other;
         (members[1].claim.subnet, members[1].address) =
             ("10.241.0.0/24".parse().unwrap(), [10, 241, 0, 2].into());
-        (members[0].claim.forwarding, members[1].claim.forwarding) = (first, second);
+        (members[0].claim.settings.forwarding, members[1].claim.settings.forwarding) = (first, second);
         let cookie = members[0].netns.cookie;
         let journal = Journal::restore(members.to_vec(), BTreeMap::new(), Instant::now());
         let view = View { complete: true, ..view(&[("a", Liveness::Alive, &members)]) };

@@ -50,21 +50,21 @@ impl NetworkChange {
     /// down may have another one, which an old disk lacks.
     pub(super) fn confirm(&self, record: &mut NetworkRecord, counter: u64) {
         for (setting, wanted) in [
-            (&mut record.forwarding, self.forward),
-            (&mut record.requests, self.requests),
-            (&mut record.balance, self.balance),
-            (&mut record.internal, self.internal),
+            (&mut record.settings.forwarding, self.forward),
+            (&mut record.settings.requests, self.requests),
+            (&mut record.settings.balance, self.balance),
+            (&mut record.settings.internal, self.internal),
         ] {
             if let Some(is_on) = wanted {
                 *setting = Some(Toggle { counter, disabled: !is_on });
             }
         }
 
-        if let Some(domains) = record.domains.as_mut().filter(|_| !self.add_domains.is_empty()) {
+        if let Some(domains) = record.settings.domains.as_mut().filter(|_| !self.add_domains.is_empty()) {
             domains.counter = counter;
         }
         if let Some(value) = self.ifname_prefix.clone() {
-            record.ifname_prefix = Some(Setting { counter, value });
+            record.settings.ifname_prefix = Some(Setting { counter, value });
         }
     }
 
@@ -76,10 +76,10 @@ impl NetworkChange {
     ) -> Result<NetworkRecord, Error> {
         let value = self.domains(Some(&record))?;
         if !record.domains().eq(&value) {
-            record.domains = Some(Setting { counter, value });
+            record.settings.domains = Some(Setting { counter, value });
         }
         if let Some(value) = self.ifname_prefix.clone().filter(|new| new.as_str() != record.ifname_prefix()) {
-            record.ifname_prefix = Some(Setting { counter, value });
+            record.settings.ifname_prefix = Some(Setting { counter, value });
         }
         Ok(record)
     }

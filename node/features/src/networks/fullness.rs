@@ -72,7 +72,7 @@ fn create_command(network: &IdOrName<NetworkId>, record: &NetworkRecord, subnet:
     for domain in record.domains() {
         command += &format!(" --domain {domain}");
     }
-    if record.ifname_prefix.is_some() {
+    if record.settings.ifname_prefix.is_some() {
         command += &format!(" --ifname-prefix {}", record.ifname_prefix());
     }
     if record.observes_requests() {

@@ -48,7 +48,7 @@ pub(super) fn create_network(
     record.created = record.created.and(Some(true));
     // No host may see a new internal network without this setting, not even for a moment.
     if change.internal == Some(true) && local.resources().ledger.networks.get(network).is_none() {
-        record.internal = Some(Toggle { counter: setting_counter(local, &record), disabled: false });
+        record.settings.internal = Some(Toggle { counter: setting_counter(local, &record), disabled: false });
     }
     if let Some(subnet) = subnet.filter(|subnet| *subnet != record.subnet) {
         let message = format!("{written} already has the subnet {}, not {subnet}", record.subnet);
@@ -154,14 +154,14 @@ pub(super) fn update_network(
     let record = change.apply_names(record, counter)?;
     let mut record = with_forwarding(local, network, record, change.forward);
     if let Some(observe) = change.requests.filter(|observe| *observe != record.observes_requests()) {
-        record.requests = Some(Toggle { counter, disabled: !observe });
+        record.settings.requests = Some(Toggle { counter, disabled: !observe });
         local.report_requests(network, observe);
     }
     if let Some(balance) = change.balance.filter(|balance| *balance != record.balances()) {
-        record.balance = Some(Toggle { counter, disabled: !balance });
+        record.settings.balance = Some(Toggle { counter, disabled: !balance });
     }
     if let Some(internal) = change.internal.filter(|internal| *internal != record.is_internal()) {
-        record.internal = Some(Toggle { counter, disabled: !internal });
+        record.settings.internal = Some(Toggle { counter, disabled: !internal });
     }
     // A network without a keeper ends with its last member, and a command that changes nothing must leave it so.
     if has_keeper(local.view(), network) && !local.here.limit.is_set() {
@@ -216,7 +216,8 @@ pub(crate) fn with_forwarding(
     forward: Option<bool>,
 ) -> NetworkRecord {
     let Some(forward) = forward.filter(|forward| *forward != record.forwards()) else { return record };
-    record.forwarding = Some(Toggle { counter: setting_counter(local, &record), disabled: !forward });
+    record.settings.forwarding =
+        Some(Toggle { counter: setting_counter(local, &record), disabled: !forward });
     replace_network_record(local, network, &record);
     local.report_forwarding(network, forward);
     record

@@ -5,7 +5,9 @@ mod changed_agent;
 use std::fs;
 
 use gossip::id::{AppId, MemberId, NetworkId};
-use gossip::record::{COUNTER_LAST, HostRecord, MemberRecord, NetworkRecord, PublicKey, Record, Toggle};
+use gossip::record::{
+    COUNTER_LAST, HostRecord, MemberRecord, NetworkRecord, NetworkSettings, PublicKey, Record, Toggle,
+};
 use node::host::projection::StableName;
 use serde_json::{Value, json};
 use tests::checks::findings::{findings, run_repair, wait_for_finding, wait_for_no_finding};
@@ -133,11 +135,17 @@ fn a_limited_host_changes_nothing_about_another_network() {
         Record::Network(id("new"), NetworkRecord::new(0, 7, subnet)),
         Record::Network(
             id("prod"),
-            NetworkRecord { balance: for_good(false), ..NetworkRecord::new(0, 8, subnet) },
+            NetworkRecord {
+                settings: NetworkSettings { balance: for_good(false), ..NetworkSettings::default() },
+                ..NetworkRecord::new(0, 8, subnet)
+            },
         ),
         Record::Network(
             id("backup"),
-            NetworkRecord { requests: for_good(true), ..NetworkRecord::new(0, prod.vni, prod.subnet) },
+            NetworkRecord {
+                settings: NetworkSettings { requests: for_good(true), ..NetworkSettings::default() },
+                ..NetworkRecord::new(0, prod.vni, prod.subnet)
+            },
         ),
         scene.new_member("prod", |of| (of.counter, of.address) = (0, db.1.address)),
     ];
@@ -174,12 +182,10 @@ fn a_limited_host_changes_nothing_about_another_network() {
 fn a_limited_host_fixes_no_setting_for_good() {
     let scene = Scene::new();
     let Scene { a, b, agent, .. } = &scene;
-    let fixed = NetworkRecord {
-        forwarding: Some(Toggle { counter: COUNTER_LAST, disabled: true }),
-        balance: Some(Toggle { counter: COUNTER_LAST / 2, disabled: true }),
-        requests: Some(Toggle { counter: COUNTER_LAST / 4 * 3, disabled: true }),
-        ..agent.records.networks[&id("backup")].clone()
-    };
+    let mut fixed = agent.records.networks[&id("backup")].clone();
+    fixed.settings.forwarding = Some(Toggle { counter: COUNTER_LAST, disabled: true });
+    fixed.settings.balance = Some(Toggle { counter: COUNTER_LAST / 2, disabled: true });
+    fixed.settings.requests = Some(Toggle { counter: COUNTER_LAST / 4 * 3, disabled: true });
     scene.publish(vec![Record::Network(id("backup"), fixed)]);
     assert_eq!(json(a, "network inspect backup")["forward"], false);
 
@@ -206,8 +212,9 @@ fn a_limited_host_opens_no_internal_network() {
     a.shell("warren network update backup --internal").ok();
 
     let off = Some(Toggle { counter: 1_000_000, disabled: true });
-    let opened =
-        NetworkRecord { internal: off, forwarding: off, ..agent.records.networks[&id("backup")].clone() };
+    let mut opened = agent.records.networks[&id("backup")].clone();
+    opened.settings.internal = off;
+    opened.settings.forwarding = off;
     scene.publish(vec![Record::Network(id("backup"), opened)]);
     for host in [a, b] {
         let network = json(host, "network inspect backup");

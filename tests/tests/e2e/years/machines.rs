@@ -295,7 +295,7 @@ fn an_update_overrules_a_stored_setting_with_the_highest_counter_or_fails() {
     for (counter, code) in [(COUNTER_LAST, 0), (COUNTER_MAX / 4 * 3 - 1, 6)] {
         a.stop_agent();
         let mut record: NetworkRecord = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        record.forwarding = Some(Toggle { counter, disabled: true });
+        record.settings.forwarding = Some(Toggle { counter, disabled: true });
         fs::write(&path, serde_json::to_vec(&record).unwrap()).unwrap();
         a.restart_agent();
 

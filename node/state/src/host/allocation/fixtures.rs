@@ -7,7 +7,9 @@ use std::sync::Arc;
 use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{HostRecord, MemberRecord, MemberState, NetworkRecord, PublicKey, Toggle};
+use gossip::record::{
+    HostRecord, MemberRecord, MemberState, NetworkRecord, NetworkSettings, PublicKey, Toggle,
+};
 use gossip::view::{Host, HostRecords, RecordSource, VanishedMember};
 use proptest::prelude::*;
 use tokio::time::Instant;
@@ -173,7 +175,8 @@ fn network() -> impl Strategy<Value = NetworkRecord> {
     (0u64..4, 10u32..13, forwarding, any::<bool>(), any::<bool>()).prop_map(|(c, v, setting, named, ipv6)| {
         let forwarding = setting.map(|(counter, disabled)| Toggle { counter, disabled });
         let name = named.then(|| "shop".parse().unwrap());
-        NetworkRecord { forwarding, name, ipv6, ..network_record(c, v) }
+        let settings = NetworkSettings { forwarding, ..NetworkSettings::default() };
+        NetworkRecord { settings, name, ipv6, ..network_record(c, v) }
     })
 }
 

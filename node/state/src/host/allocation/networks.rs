@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gossip::View;
-use gossip::id::{DomainName, HostId, IdOrName, IfnamePrefix, Name, NetworkId};
+use gossip::id::{DomainName, HostId, IdOrName, Name, NetworkId};
 use gossip::liveness::Liveness;
-use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, Setting, Toggle};
+use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, NetworkSettings};
 use gossip::view::Host;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -47,12 +47,7 @@ struct Winner {
 /// Settings that apply to a network as soon as any of its hosts publishes them.
 #[derive(Debug, Clone, PartialEq)]
 struct SharedSettings {
-    forwarding: Option<Toggle>,
-    requests: Option<Toggle>,
-    balance: Option<Toggle>,
-    internal: Option<Toggle>,
-    domains: Option<Setting<BTreeSet<DomainName>>>,
-    ifname_prefix: Option<Setting<IfnamePrefix>>,
+    settings: NetworkSettings,
     name: Option<Name>,
     ipv6: bool,
     created: Option<bool>,
@@ -62,12 +57,7 @@ impl SharedSettings {
     fn of(record: &NetworkRecord) -> SharedSettings {
         let record = record.clone();
         SharedSettings {
-            forwarding: record.forwarding,
-            requests: record.requests,
-            balance: record.balance,
-            internal: record.internal,
-            domains: record.domains,
-            ifname_prefix: record.ifname_prefix,
+            settings: record.settings,
             name: record.name,
             ipv6: record.ipv6,
             created: record.created,
@@ -78,12 +68,7 @@ impl SharedSettings {
     /// derived from its name.
     fn merge(self, other: SharedSettings) -> SharedSettings {
         SharedSettings {
-            forwarding: self.forwarding.max(other.forwarding),
-            requests: self.requests.max(other.requests),
-            balance: self.balance.max(other.balance),
-            internal: self.internal.max(other.internal),
-            domains: self.domains.max(other.domains),
-            ifname_prefix: self.ifname_prefix.max(other.ifname_prefix),
+            settings: self.settings.merge(other.settings),
             name: self.name.or(other.name),
             ipv6: self.ipv6 || other.ipv6,
             created: self.created.max(other.created),
@@ -92,12 +77,7 @@ impl SharedSettings {
 
     fn apply(self, record: NetworkRecord) -> NetworkRecord {
         NetworkRecord {
-            forwarding: self.forwarding,
-            requests: self.requests,
-            balance: self.balance,
-            internal: self.internal,
-            domains: self.domains,
-            ifname_prefix: self.ifname_prefix,
+            settings: self.settings,
             name: self.name,
             ipv6: self.ipv6,
             created: self.created,
@@ -171,9 +151,10 @@ pub fn setting_counter_bound(is_limited: bool) -> u64 {
 /// A host's record as it takes part in the merge.
 fn as_counted(host: &Host, record: &NetworkRecord) -> NetworkRecord {
     // A limited host must not open the containers of other hosts to the outside.
-    let internal = record.internal.filter(|setting| !(setting.disabled && host.is_limited()));
+    let internal = record.settings.internal.filter(|setting| !(setting.disabled && host.is_limited()));
+    let settings = NetworkSettings { internal, ..record.settings.clone() };
     let created = record.created.filter(|_| !host.is_limited());
-    NetworkRecord { keeper: None, internal, created, ..record.clone() }
+    NetworkRecord { keeper: None, settings, created, ..record.clone() }
         .with_settings_below(setting_counter_bound(host.is_limited()))
 }
 
@@ -197,18 +178,13 @@ fn is_lost(
     after: Option<&SharedSettings>,
 ) -> bool {
     let (Some(all), Some(before)) = (all, before) else { return false };
-    let forwarding = after.and_then(|after| after.forwarding);
-    let requests = after.and_then(|after| after.requests);
-    let domains = after.and_then(|after| after.domains.as_ref());
-    let prefix = after.and_then(|after| after.ifname_prefix.as_ref());
+    let has_settings = match after {
+        Some(after) => after.settings.includes(&before.settings),
+        None => before.settings == NetworkSettings::default(),
+    };
     let has_name = after.is_some_and(|after| after.name.is_some());
     let has_ipv6 = after.is_some_and(|after| after.ipv6);
-    (before.forwarding == all.forwarding && forwarding < all.forwarding)
-        || (before.requests == all.requests && requests < all.requests)
-        || (before.balance == all.balance && after.and_then(|after| after.balance) < all.balance)
-        || (before.internal == all.internal && after.and_then(|after| after.internal) < all.internal)
-        || (before.domains == all.domains && domains < all.domains.as_ref())
-        || (before.ifname_prefix == all.ifname_prefix && prefix < all.ifname_prefix.as_ref())
+    !has_settings
         || (before.name.is_some() && !has_name)
         || (before.ipv6 && !has_ipv6)
         || (before.created == all.created && after.and_then(|after| after.created) < all.created)

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use gossip::record::{NetworkRecord, Toggle};
+use gossip::record::{NetworkRecord, NetworkSettings, Toggle};
 use proptest::prelude::*;
 
 use super::*;
@@ -105,13 +105,16 @@ fn an_expired_hosts_record_counts_only_without_another() {
 #[test]
 fn the_latest_forwarding_setting_of_any_host_applies() {
     let mut region = TestRegion::of(&["a", "b", "c"]);
-    let setting = |counter, off| Some(Toggle { counter, disabled: off });
+    let setting = |counter, off| NetworkSettings {
+        forwarding: Some(Toggle { counter, disabled: off }),
+        ..NetworkSettings::default()
+    };
     region.put_network("a", PN, network_record(1, 10));
-    region.put_network("b", PN, NetworkRecord { forwarding: setting(7, true), ..network_record(2, 20) });
+    region.put_network("b", PN, NetworkRecord { settings: setting(7, true), ..network_record(2, 20) });
     let mut ledger = Ledger::from_view(&region.view);
     assert_eq!(
         ledger.networks.get(pn()),
-        Some(NetworkRecord { forwarding: setting(7, true), ..network_record(1, 10) }),
+        Some(NetworkRecord { settings: setting(7, true), ..network_record(1, 10) }),
         "the setting and the winning record come from different hosts"
     );
     assert_eq!(ledger.next_counter(), 8, "the next setting is newer");
@@ -120,13 +123,13 @@ fn the_latest_forwarding_setting_of_any_host_applies() {
         (touched.get(&pn()).is_some(), ledger.networks.get(pn()).unwrap().forwards())
     };
     let before = region.view.clone();
-    region.put_network("c", PN, NetworkRecord { forwarding: setting(8, false), ..network_record(9, 10) });
+    region.put_network("c", PN, NetworkRecord { settings: setting(8, false), ..network_record(9, 10) });
     assert_eq!(follow(&region, &before), (true, true));
     let before = region.view.clone();
     region.host("c").liveness = Liveness::Expired;
     assert!(follow(&region, &before).1, "the setting of an expired host still applies");
     let before = region.view.clone();
-    region.put_network("a", PN, NetworkRecord { forwarding: setting(8, true), ..network_record(1, 10) });
+    region.put_network("a", PN, NetworkRecord { settings: setting(8, true), ..network_record(1, 10) });
     assert_eq!(follow(&region, &before), (true, false), "\"disabled\" wins if the counters are equal");
 }
 
