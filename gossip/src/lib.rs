@@ -30,6 +30,7 @@ pub use membership::invitation;
 pub use membership::join::JoinAttempt;
 pub use records::ability::Ability;
 pub use records::liveness::{Liveness, Timings};
+pub use records::shared_map::{MapChange, SharedMap, SharedMapIter};
 pub use records::view::{KnownHost, View};
 pub use records::{liveness, port, record, stand_in, view};
 pub use replication::own::Change;

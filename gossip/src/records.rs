@@ -9,5 +9,6 @@ pub mod port;
 pub mod record;
 pub(crate) mod seal;
 pub(crate) mod shared;
+pub(crate) mod shared_map;
 pub mod stand_in;
 pub mod view;
