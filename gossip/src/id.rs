@@ -217,7 +217,7 @@ uuid_id!(
 
 impl MemberId {
     /// Sorts before all ids, and is not one itself.
-    pub(crate) fn lower_bound() -> Self {
+    pub fn lower_bound() -> Self {
         Self(Default::default())
     }
 

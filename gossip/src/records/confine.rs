@@ -57,7 +57,9 @@ impl HostRecords {
         self.host = self.host.clone().within(limit);
         self.members.retain(|(network, _), _| limit.allows(*network));
         self.networks.retain(|network, _| limit.allows(*network));
-        self.networks.values_mut().for_each(|record| *record = yielding(record.clone()));
+        for (network, record) in &self.networks.clone() {
+            self.networks.set(*network, Some(yielding(record.clone())));
+        }
         (&before.0, &before.1, before.2) != (&self.host, &self.networks, self.members.len())
     }
 }

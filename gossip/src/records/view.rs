@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use imbl::OrdMap;
@@ -16,6 +16,7 @@ use super::record::{
     CERTIFICATE_KEY, HostRecord, Keeper, Key, MemberRecord, MemberState, NetworkRecord, Record, SEAL_KEY,
     Seal,
 };
+use super::shared_map::{MapChange, SharedMap};
 use crate::id::{HostId, MemberId, NetworkId};
 use crate::trust::certificate::CertificateDer;
 use crate::trust::limit::Limit;
@@ -29,9 +30,9 @@ pub struct HostRecords {
     /// The host's own record.
     pub host: HostRecord,
     /// The networks it has members in.
-    pub networks: BTreeMap<NetworkId, NetworkRecord>,
+    pub networks: SharedMap<NetworkId, NetworkRecord>,
     /// Its members, including released ones.
-    pub members: BTreeMap<(NetworkId, MemberId), MemberRecord>,
+    pub members: SharedMap<(NetworkId, MemberId), MemberRecord>,
     /// The host's certificate, and its signature over all of these records.
     pub seal: Option<Seal>,
     /// The limit in its certificate. The records contain nothing beyond it.
@@ -294,6 +295,24 @@ pub struct HostChange<'v> {
     pub old: Option<&'v Host>,
     /// The host in the new view; `None` if it was forgotten.
     pub new: Option<&'v Host>,
+}
+
+impl HostChange<'_> {
+    /// The host's member records that differ.
+    pub fn members(&self) -> impl Iterator<Item = MapChange<'_, (NetworkId, MemberId), MemberRecord>> {
+        static NONE: LazyLock<SharedMap<(NetworkId, MemberId), MemberRecord>> = LazyLock::new(SharedMap::new);
+        let old = self.old.map_or(&*NONE, |host| &host.records.members);
+        let new = self.new.map_or(&*NONE, |host| &host.records.members);
+        new.changes_since(old)
+    }
+
+    /// The host's network records that differ.
+    pub fn networks(&self) -> impl Iterator<Item = MapChange<'_, NetworkId, NetworkRecord>> {
+        static NONE: LazyLock<SharedMap<NetworkId, NetworkRecord>> = LazyLock::new(SharedMap::new);
+        let old = self.old.map_or(&*NONE, |host| &host.records.networks);
+        let new = self.new.map_or(&*NONE, |host| &host.records.networks);
+        new.changes_since(old)
+    }
 }
 
 impl View {

@@ -1,9 +1,10 @@
 //! Builds the [`View`] from the stored states. Pure.
 //!
 //! It scales to a thousand hosts: [`changed_states`](ViewBuilder::changed_states) compares version numbers, only
-//! the records of changed hosts are parsed, and each view shares the unchanged parts of the previous one.
+//! the records that have changed are parsed, and each view shares the unchanged parts of the previous one.
 
 mod departures;
+mod parsing;
 mod reading;
 
 use std::cmp::Ordering;
@@ -23,6 +24,7 @@ use crate::records::owner::Owner;
 use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, TunnelState, View, ago};
 use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
+use parsing::ParsedRecords;
 
 /// One generation of a host, as chitchat's failure detector sees it.
 #[derive(Clone, Copy)]
@@ -106,17 +108,20 @@ pub(crate) struct Accepted {
     pub(crate) address: SocketAddr,
     pub(crate) source: RecordSource,
     pub(crate) records: Arc<HostRecords>,
+    /// What the next version is compared with.
+    parsed: Arc<ParsedRecords>,
 }
 
 impl KnownRecords<'_> {
-    fn accepted(&self, records: Arc<HostRecords>) -> Accepted {
+    fn accepted(&self, parsed: Arc<ParsedRecords>) -> Accepted {
         Accepted {
-            host: records.host.name.clone(),
+            host: parsed.records.host.name.clone(),
             generation: self.generation,
             version: self.version,
             address: self.address,
             source: self.source,
-            records,
+            records: parsed.records.clone(),
+            parsed,
         }
     }
 }

@@ -35,8 +35,8 @@ pub(super) fn host(id: &HostId, view: &View, limit: &Limit) -> HostRecord {
 /// All networks in the view, plus one member that conflicts with no other. A limited host also invents a network, and gives all
 /// of them another subnet, the strongest claim, and the VNI of one that it may not use.
 pub(super) fn initial(view: &View, limit: &Limit) -> anyhow::Result<Vec<Record>> {
-    let mut networks: BTreeMap<_, _> =
-        view.hosts.values().flat_map(|host| host.records.networks.clone()).collect();
+    let published = view.hosts.values().flat_map(|host| &host.records.networks);
+    let mut networks = BTreeMap::from_iter(published.map(|(id, record)| (*id, record.clone())));
     if let Some((_, victim)) = networks.iter().find(|(network, _)| !limit.allows(**network)) {
         let claim = NetworkRecord::new(0, victim.vni, "10.98.0.0/22".parse()?);
         networks = networks.into_keys().chain([NetworkId::random()]).map(|id| (id, claim.clone())).collect();

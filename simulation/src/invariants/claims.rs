@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState, NetworkRecord, NetworkSettings};
 use gossip::view::Host;
+use gossip::{SharedMap, View};
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, ExpectedMember, SMALL_REGION};
@@ -182,16 +182,16 @@ fn check_networks(view: &View) -> anyhow::Result<()> {
 #[derive(Debug)]
 struct Records<'v> {
     generation: u64,
-    networks: &'v BTreeMap<NetworkId, NetworkRecord>,
-    members: &'v BTreeMap<(NetworkId, MemberId), MemberRecord>,
+    networks: &'v SharedMap<NetworkId, NetworkRecord>,
+    members: &'v SharedMap<(NetworkId, MemberId), MemberRecord>,
 }
 
 impl PartialEq for Records<'_> {
     /// Agents share the records that they parse, so comparing pointers is usually enough.
     fn eq(&self, other: &Self) -> bool {
         self.generation == other.generation
-            && (std::ptr::eq(self.networks, other.networks) || self.networks == other.networks)
-            && (std::ptr::eq(self.members, other.members) || self.members == other.members)
+            && self.networks == other.networks
+            && self.members == other.members
     }
 }
 

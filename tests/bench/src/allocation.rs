@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::SharedMap;
 use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
@@ -131,7 +132,7 @@ fn region(networks: &[NetworkId]) -> View {
     for number in 0..HOSTS {
         let vtep = (Ipv4Addr::new(192, 0, 2, 1), 4789).into();
         let record = HostRecord::new(host(number), vtep, 1500);
-        let (mut own_networks, mut members) = (BTreeMap::new(), BTreeMap::new());
+        let (mut own_networks, mut members) = (SharedMap::new(), SharedMap::new());
         for member in number * MEMBERS..(number + 1) * MEMBERS {
             let network = networks[(member % NETWORKS) as usize];
             let id: MemberId = format!("{member:016x}").parse().expect("a member id");
@@ -185,8 +186,8 @@ fn change_address(view: &View, network: NetworkId, round: u32) -> View {
     let mut view = view.clone();
     let host = view.hosts.get_mut(&host(HOSTS - 1)).expect("the last host");
     let mut records = HostRecords::clone(&host.records);
-    let mut members = records.members.iter_mut();
-    let (_, member) = members.find(|((of, _), _)| *of == network).expect("a member of the network");
+    let key = records.members.keys().find(|(of, _)| *of == network).cloned();
+    let member = key.and_then(|key| records.members.get_mut(&key)).expect("a member of the network");
     member.address = Ipv4Addr::from_bits(member.address.to_bits() ^ (0x200 + (round & 1)));
     (host.records, host.version) = (Arc::new(records), host.version + 1);
     view

@@ -293,7 +293,6 @@ mod tests {
     use crate::fixtures::host;
     use crate::records::record::Record;
     use crate::records::view::{HostRecords, RecordSource};
-    use std::collections::BTreeMap;
     use std::sync::Arc;
 
     /// A view with one host per state. Each host's port is its position.
@@ -303,8 +302,8 @@ mod tests {
             let Record::Host(record) = host(&name) else { unreachable!("expected a host record") };
             let records = HostRecords {
                 host: record,
-                networks: BTreeMap::new(),
-                members: BTreeMap::new(),
+                networks: Default::default(),
+                members: Default::default(),
                 seal: None,
                 limit: Default::default(),
             };

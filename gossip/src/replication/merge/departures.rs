@@ -18,6 +18,7 @@ use super::{Accepted, KnownRecords, ViewBuilder};
 use crate::id::HostId;
 use crate::records::liveness::Liveness;
 use crate::records::record::{Key, MemberState};
+use crate::records::shared_map::SharedMap;
 use crate::records::view::{Host, HostRecords, RegionMemory, VanishedMember};
 
 impl ViewBuilder {
@@ -82,7 +83,7 @@ impl ViewBuilder {
         let records = Arc::new(HostRecords {
             host: host.records.host.clone(),
             networks,
-            members: BTreeMap::new(),
+            members: SharedMap::new(),
             seal: None,
             limit: host.records.limit.clone(),
         });
@@ -133,8 +134,10 @@ impl ViewBuilder {
             self.vanished.values().map(|vanished| &vanished.last).filter(|last| last.host == before.host);
         let kept: BTreeSet<_> = kept.map(|last| (last.generation, last.version)).collect();
         let room = usize::from(kept.len() < VERSIONS_MAX) * before.records.members.len();
-        let live = before.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
-        let missing = live.filter(|(key, _)| !after.members.contains_key(key));
+        let removed =
+            after.members.changes_since(&before.records.members).filter(|change| change.new.is_none());
+        let removed = removed.filter_map(|change| Some((change.key, change.old?)));
+        let missing = removed.filter(|(_, record)| record.state != MemberState::Released);
         for ((network, member), record) in missing.take(room) {
             let key = (before.host.clone(), *network, member.clone());
             let member = VanishedMember { record: record.clone(), since: now };
@@ -159,9 +162,8 @@ impl ViewBuilder {
         key_values: impl Iterator<Item = (&'a str, &'a str)>,
         members: impl Iterator<Item = (&'a str, Instant)>,
     ) {
-        let read = self.read(known.node_id, key_values, None, |_| None);
-        let Some(read) = read else { return };
-        let last = known.accepted(Arc::new(read.records));
+        let Some(parsed) = self.parse(known.node_id, key_values, None, None) else { return };
+        let last = known.accepted(Arc::new(parsed));
         for (key, since) in members {
             let Ok(Key::Member(network, member)) = key.parse() else { continue };
             let Some(record) = last.records.members.get(&(network, member.clone())).cloned() else {

@@ -1,23 +1,16 @@
-//! Parses the records of hosts that have changed.
-//!
-//! All records of another host are parsed again. Per-record versions cannot be used to find the changes: seals do not
-//! cover those versions, so a relaying host can lower them. This host's own versions are reliable, so its unchanged
-//! member records are reused.
+//! Takes in the records of hosts that have changed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::replication::replica::StoredState;
 use tokio::time::Instant;
 
-use super::{Accepted, KnownRecords, TrackedHost, ViewBuilder};
+use super::{Accepted, KnownRecords, ParsedRecords, TrackedHost, ViewBuilder};
 use crate::records::liveness::LivenessTracker;
 use crate::records::owner::shared_node_id;
-use crate::records::record::{
-    CERTIFICATE_KEY, HostRecord, Key, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal,
-};
+use crate::records::record::{CERTIFICATE_KEY, Seal};
 use crate::records::shared::shared;
-use crate::records::view::{HostRecords, RecordSource};
+use crate::records::view::RecordSource;
 use crate::trust::key::VerifyingKey;
 
 impl ViewBuilder {
@@ -37,18 +30,18 @@ impl ViewBuilder {
         }
         let same = track.accepted.as_ref().filter(|accepted| accepted.generation == state.generation());
         let last_host = same.map(|accepted| &accepted.records.host);
-        let own = same.filter(|_| *node_id == *self.own_node_id);
-        let unchanged = |key: &str| own?.unchanged_member(key, state);
-        let records = shared_records(node_id, state.key_values(), || {
-            self.read(node_id, state.key_values(), last_host, unchanged)
+        let earlier = track.accepted.as_ref().map(|accepted| &*accepted.parsed);
+        let parsed = shared_records(node_id, state.key_values(), || {
+            self.parse(node_id, state.key_values(), last_host, earlier)
         });
-        let accepted = records.map(|records| Accepted {
-            host: records.host.name.clone(),
+        let accepted = parsed.map(|parsed| Accepted {
+            host: parsed.records.host.name.clone(),
             generation: state.generation(),
             version,
             address: state.address(),
             source,
-            records,
+            records: parsed.records.clone(),
+            parsed,
         });
         match accepted {
             Some(accepted) => {
@@ -80,14 +73,17 @@ impl ViewBuilder {
         if tracked.is_some_and(|track| !track.misses(known.generation, known.version)) {
             return;
         }
-        let read = || self.read(known.node_id, key_values.clone(), None, |_| None);
-        let Some(records) = shared_records(known.node_id, key_values.clone(), read) else { return };
+        let earlier = tracked.and_then(TrackedHost::accepted).map(|accepted| &*accepted.parsed);
+        let parsed = shared_records(known.node_id, key_values.clone(), || {
+            self.parse(known.node_id, key_values.clone(), None, earlier)
+        });
+        let Some(parsed) = parsed else { return };
         let node_id = shared_node_id(known.node_id);
         if !self.hosts.contains_key(&node_id) {
             let tracker = self.tracker_for(known, now);
             self.hosts.insert(node_id.clone(), TrackedHost::new(tracker));
         }
-        self.accept(&node_id, known.accepted(records), now);
+        self.accept(&node_id, known.accepted(parsed), now);
     }
 
     /// Restores a known host's liveness, even if its records have not changed. Does nothing if this agent has
@@ -142,75 +138,20 @@ impl ViewBuilder {
             track.is_awaited = state.get(CERTIFICATE_KEY).is_none_or(|of| !Seal::limit_in(of).is_set());
         }
     }
-
-    /// Parses one host's records. Falls back to `last_host` if there is no `host` record, and returns `None` if both
-    /// are missing. Does not parse a record that `unchanged` returns for its key.
-    pub(super) fn read<'a>(
-        &self,
-        node_id: &str,
-        key_values: impl Iterator<Item = (&'a str, &'a str)>,
-        last_host: Option<&HostRecord>,
-        unchanged: impl Fn(&str) -> Option<Record>,
-    ) -> Option<Read> {
-        let (mut host, mut networks, mut members) = (None, BTreeMap::new(), BTreeMap::new());
-        let (mut certificate, mut signature) = (None, None);
-        let mut clean = true;
-        for (key, value) in key_values {
-            match key {
-                CERTIFICATE_KEY => {
-                    certificate = Some(value.to_owned());
-                    continue;
-                }
-                SEAL_KEY => {
-                    signature = Some(value.to_owned());
-                    continue;
-                }
-                _ => {}
-            }
-            let record = if members.len() >= MEMBERS_MAX && key.starts_with("mem/") {
-                Err(MalformedRecord::TooManyMembers)
-            } else if let Some(record) = unchanged(key) {
-                Ok(record)
-            } else {
-                Record::decode(node_id, key, value)
-                    .and_then(|record| record.check_name(&self.region).map(|()| record))
-            };
-            match record {
-                Ok(Record::Host(record)) => host = Some(record),
-                Ok(Record::Network(network, record)) => _ = networks.insert(network, record),
-                Ok(Record::Member(network, member, record)) => _ = members.insert((network, member), record),
-                Err(error) => {
-                    clean = false;
-                    self.counters.quarantined(node_id, &error);
-                }
-            }
-        }
-        // Use `collect` to save memory: it fills the B-tree's nodes, whereas inserting in order leaves them half empty.
-        let members = members.into_iter().collect();
-        clean &= host.is_some();
-        let limit = certificate.as_deref().map(Seal::limit_in).unwrap_or_default();
-        let host = host.or_else(|| last_host.cloned())?;
-        let mut records = HostRecords { host, networks, members, seal: None, limit };
-        clean &= !records.confine();
-        // Drop the signature if malformed records were skipped, because it would no longer verify.
-        let signature = signature.filter(|_| clean);
-        records.seal = certificate.map(|certificate| Seal { certificate, signature });
-        Some(Read { records, clean })
-    }
 }
 
-/// The records that `read` parses from these keys. Malformed ones are not shared, so that each agent counts them.
+/// The records that `parse` makes of these keys. Malformed ones are not shared, so that each agent counts them.
 fn shared_records<'a>(
     node_id: &str,
     key_values: impl Iterator<Item = (&'a str, &'a str)>,
-    read: impl FnOnce() -> Option<Read>,
-) -> Option<Arc<HostRecords>> {
-    let parse = || match read() {
-        Some(Read { records, clean: true }) => Ok(Arc::new(records)),
-        malformed => Err(malformed.map(|read| Arc::new(read.records))),
-    };
-    match shared(key_values.map(|key_value| (node_id, key_value)), parse) {
-        Ok(records) => Some(records),
+    parse: impl FnOnce() -> Option<ParsedRecords>,
+) -> Option<Arc<ParsedRecords>> {
+    let result = shared(key_values.map(|key_value| (node_id, key_value)), || match parse() {
+        Some(parsed) if parsed.is_clean => Ok(Arc::new(parsed)),
+        malformed => Err(malformed.map(Arc::new)),
+    });
+    match result {
+        Ok(parsed) => Some(parsed),
         Err(malformed) => malformed,
     }
 }
@@ -224,18 +165,4 @@ impl Accepted {
     fn key(&self) -> Option<VerifyingKey> {
         self.records.seal.as_ref()?.key()
     }
-
-    /// The accepted member record with this key, if its version in `state` shows that it has not been written since.
-    fn unchanged_member(&self, key: &str, state: StoredState<'_>) -> Option<Record> {
-        state.version_of(key).filter(|version| *version <= self.version)?;
-        let Key::Member(network, member) = key.parse().ok()? else { return None };
-        let record = self.records.members.get(&(network, member.clone()))?;
-        Some(Record::Member(network, member, record.clone()))
-    }
-}
-
-/// Parsed records, and whether all of them were valid.
-pub(super) struct Read {
-    pub(super) records: HostRecords,
-    clean: bool,
 }

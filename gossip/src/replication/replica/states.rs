@@ -116,11 +116,6 @@ impl<'a> StoredState<'a> {
         self.1.get(key)
     }
 
-    /// The version at which a key was last written or deleted.
-    pub(crate) fn version_of(self, key: &str) -> Option<u64> {
-        self.1.get_versioned(key).map(|value| value.version)
-    }
-
     /// The records that are not deleted.
     pub(crate) fn key_values(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.1.key_values()

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use gossip::View;
 use gossip::id::{MemberId, NetworkId};
-use gossip::record::{HostRecord, Keeper, MemberState, Record};
+use gossip::record::{HostRecord, Keeper, MemberState, NetworkRecord, Record};
 use gossip::view::{Host, HostChange, HostRecords};
+use gossip::{MapChange, View};
 use netplumb::plan::Prune;
 use netplumb::state::OwnedObjects;
 use tokio::time::Instant;
@@ -112,9 +112,10 @@ impl HostState {
         self.events.add_host_changes(&changes);
         let news = self.resources.ledger.apply(&changes);
         for change in &changes.hosts {
-            let members = change.new.map(|h| &h.records.members).into_iter().flatten();
-            for ((network, _), record) in members.filter(|(_, r)| r.state != MemberState::Released) {
-                self.resources.grants.remove_claimed(*network, record);
+            for MapChange { key: (network, _), new, .. } in change.members() {
+                if let Some(record) = new.filter(|record| record.state != MemberState::Released) {
+                    self.resources.grants.remove_claimed(*network, record);
+                }
             }
         }
         if self.is_joined() {
@@ -149,14 +150,18 @@ impl HostState {
         if !self.own.journal.as_ref().is_some_and(|journal| Arc::ptr_eq(journal, &self.journal)) {
             let mut records = HostRecords {
                 host: self.host_record(),
-                networks: self.journal.network_records(),
-                members: self.journal.member_records(),
+                networks: self
+                    .journal
+                    .network_records()
+                    .into_iter()
+                    .map(|(network, record)| {
+                        (network, NetworkRecord { keeper: self.keeper(network), ..record })
+                    })
+                    .collect(),
+                members: self.journal.member_records().into_iter().collect(),
                 seal: None,
                 limit: self.here.limit.clone(),
             };
-            for (network, record) in &mut records.networks {
-                record.keeper = self.keeper(*network);
-            }
             records.confine();
             self.own = OwnRecords {
                 journal: Some(self.journal.clone()),

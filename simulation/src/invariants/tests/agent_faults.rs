@@ -48,15 +48,16 @@ pub async fn a_conflict_in_which_all_members_move(mut cluster: Cluster) -> anyho
     check(&mut cluster)
 }
 
+fn change_members_of_host_1(state: &mut AgentState, change: impl Fn(&mut gossip::record::MemberRecord)) {
+    let members = &mut Arc::make_mut(&mut host_1(state).records).members;
+    for key in members.clone().keys() {
+        change(members.get_mut(key).unwrap());
+    }
+}
+
 pub async fn a_conflict_that_stays(mut cluster: Cluster) -> anyhow::Result<()> {
     let taken = member(&mut cluster, 0).entry.address;
-    let claim = |state: &mut AgentState| {
-        Arc::make_mut(&mut host_1(state).records)
-            .members
-            .values_mut()
-            .for_each(|record| record.address = taken);
-    };
-    cluster.falsify(0, claim).await;
+    cluster.falsify(0, |state| change_members_of_host_1(state, |record| record.address = taken)).await;
     check_quiet(&mut cluster)
 }
 
@@ -188,13 +189,7 @@ pub async fn an_ignored_revocation(mut cluster: Cluster) -> anyhow::Result<()> {
 pub async fn a_forged_record(mut cluster: Cluster) -> anyhow::Result<()> {
     cluster.join_byzantine_host(false).await.unwrap();
     check_all(&mut cluster).unwrap();
-    let forge = |state: &mut AgentState| {
-        Arc::make_mut(&mut host_1(state).records)
-            .members
-            .values_mut()
-            .for_each(|record| record.key.0 = [7; 32]);
-    };
-    cluster.falsify(0, forge).await;
+    cluster.falsify(0, |state| change_members_of_host_1(state, |record| record.key.0 = [7; 32])).await;
     check(&mut cluster)
 }
 

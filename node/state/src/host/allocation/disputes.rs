@@ -14,13 +14,12 @@ use std::time::Duration;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::record::{MemberRecord, MemberState, PublicKey};
 use gossip::view::{HostChange, HostRecords};
-use gossip::{Liveness, Timings, View};
+use gossip::{Liveness, MapChange, Timings, View};
 use ipnet::Ipv4Net;
 use tokio::time::Instant;
 
 use super::MemberKey;
 use super::ledger::{Claim, Ledger};
-use super::view_changes::each_change;
 
 /// Something that only one member of a network may have.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -209,11 +208,8 @@ impl Disputes {
 
     fn check_subnets(&mut self, change: &HostChange<'_>, ledger: &Ledger) {
         let seen = self.seen_by.get(change.host).filter(|_| *change.host != self.local);
-        let (Some(host), Some(seen)) = (change.new, seen) else { return };
-        for (network, record) in &host.records.networks {
-            if change.old.is_some_and(|old| old.records.networks.get(network) == Some(record)) {
-                continue;
-            }
+        let Some(seen) = seen else { return };
+        for MapChange { key: network, .. } in change.networks() {
             let displaced = displaced_subnet(&self.view, ledger, change.host, *network);
             if displaced.is_some_and(|subnet| hosts_with_subnet(seen, *network, subnet) > 0) {
                 self.late_subnets.insert((change.host.clone(), *network));
@@ -222,15 +218,12 @@ impl Disputes {
     }
 
     fn check_members(&mut self, change: &HostChange<'_>, before: &View, ledger: &Ledger) {
-        let none = BTreeMap::new();
-        let [old, new] =
-            [change.old, change.new].map(|host| host.map_or(&none, |host| &host.records.members));
-        each_change(old, new, |(network, member), old, new| {
+        for MapChange { key: (network, member), old, new } in change.members() {
             let [old, new] = [old, new].map(|record| record.filter(|r| r.state != MemberState::Released));
             let at_zero = |record: &&MemberRecord| record.counter == 0;
             let is_relevant = ledger.tracks(network) || old.iter().chain(&new).any(at_zero);
             if !is_relevant || old == new {
-                return;
+                continue;
             }
             let member = MemberKey::new(change.host, *network, member);
             for resource in old.filter(at_zero).into_iter().flat_map(Exclusive::all_of) {
@@ -244,7 +237,7 @@ impl Disputes {
                     self.add_zero_claim(&member, resource, before);
                 }
             }
-        });
+        }
     }
 
     fn check_new_claim(&mut self, rival: &MemberKey, resource: &Exclusive, ledger: &Ledger) {

@@ -79,8 +79,8 @@ impl TestRegion {
             let host = HostRecord::new(name.parse().unwrap(), "192.0.2.1:4789".parse().unwrap(), 1500);
             let records = HostRecords {
                 host,
-                networks: BTreeMap::new(),
-                members: BTreeMap::new(),
+                networks: Default::default(),
+                members: Default::default(),
                 seal: None,
                 limit: Default::default(),
             };

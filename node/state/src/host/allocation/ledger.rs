@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gossip::View;
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::liveness::Liveness;
-use gossip::record::{COUNTER_MAX, MemberRecord, MemberState, NetworkRecord};
+use gossip::record::{COUNTER_MAX, MemberRecord, MemberState, NetworkRecord, Services};
 use gossip::view::{Host, HostChange, TunnelState, VanishedMember};
+use gossip::{MapChange, View};
 
 use super::MemberKey;
 use super::changed_networks::ChangedNetworks;
 use super::networks::Networks;
-use super::view_changes::{VanishedChange, ViewChanges, each_change};
+use super::view_changes::{VanishedChange, ViewChanges};
 
 mod claims;
 
@@ -28,7 +28,7 @@ pub const COUNTER_FIRST: u64 = 1 << 20;
 /// The effects of applying a view change to the ledger.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct LedgerChanges {
-    /// The networks whose members, members' hosts, VNI or subnet changed.
+    /// The networks whose members, members' hosts, stopped services or record changed.
     pub networks: ChangedNetworks,
     /// Members that are new in the view.
     pub new_members: Vec<MemberKey>,
@@ -225,41 +225,59 @@ impl Ledger {
     /// host claims now, or claimed before.
     fn apply_host(
         &mut self,
-        HostChange { host: id, old, new }: &HostChange,
+        change: &HostChange,
         applied: &mut LedgerChanges,
         rivals: &mut BTreeSet<MemberKey>,
     ) {
+        let HostChange { old, new, .. } = change;
         let moved = LedgerHost::of(*old) != LedgerHost::of(*new);
         applied.hosts |= moved || old.map(Host::imposed_mtu) != new.map(Host::imposed_mtu);
-        self.networks.apply(id, *old, *new);
-        self.counter_max = self.counter_max.max(new.map_or(0, highest_counter));
-        let none = BTreeMap::new();
-        let before = old.map_or(&none, |host| &host.records.members);
-        let after = new.map_or(&none, |host| &host.records.members);
-        each_change(before, after, |(network, member), from, to| {
-            if from == to && !moved {
-                return;
+        self.networks.apply(change);
+        self.counter_max = self.counter_max.max(highest_counter(change));
+        applied.networks.extend(with_other_stopped_services(change));
+
+        for member in change.members() {
+            self.apply_member(change, &member, applied, rivals);
+        }
+        if moved && let (Some(old), Some(new)) = (old, new) {
+            for (key, record) in &new.records.members {
+                if old.records.members.get(key) == Some(record) {
+                    let unchanged = MapChange { key, old: Some(record), new: Some(record) };
+                    self.apply_member(change, &unchanged, applied, rivals);
+                }
             }
-            if from.is_none() {
-                applied.new_members.push(MemberKey::new(id, *network, member));
-            }
-            if !self.tracked.has(network) {
-                return applied.networks.add_addresses(*network, None);
-            }
-            let records = [from, to].into_iter().flatten();
-            applied.networks.add_addresses(*network, records.clone().map(|record| record.address));
-            let claims = self.claims.entry(*network).or_default();
-            if let (Some(record), Some(host)) = (from, old) {
-                claims.remove(record, claim(id, host, member, record));
-            }
-            if let (Some(record), Some(host)) = (to, new) {
-                claims.add(record, claim(id, host, member, record));
-            }
-            for record in records {
-                let others = claims.same_ordinal(record).filter(|c| c.host != **id || c.member != *member);
-                rivals.extend(others.map(|c| MemberKey::new(&c.host, *network, &c.member)));
-            }
-        });
+        }
+    }
+
+    fn apply_member(
+        &mut self,
+        host: &HostChange,
+        change: &MapChange<(NetworkId, MemberId), MemberRecord>,
+        applied: &mut LedgerChanges,
+        rivals: &mut BTreeSet<MemberKey>,
+    ) {
+        let id = host.host;
+        let (network, member) = change.key;
+        if change.old.is_none() {
+            applied.new_members.push(MemberKey::new(id, *network, member));
+        }
+        if !self.tracked.has(network) {
+            return applied.networks.add_addresses(*network, None);
+        }
+
+        applied.networks.add_addresses(*network, change.values().map(|record| record.address));
+        let claims = self.claims.entry(*network).or_default();
+        if let (Some(record), Some(host)) = (change.old, host.old) {
+            claims.remove(record, claim(id, host, member, record));
+        }
+        if let (Some(record), Some(host)) = (change.new, host.new) {
+            claims.add(record, claim(id, host, member, record));
+        }
+
+        for record in change.values() {
+            let others = claims.same_ordinal(record).filter(|c| c.host != *id || c.member != *member);
+            rivals.extend(others.map(|c| MemberKey::new(&c.host, *network, &c.member)));
+        }
     }
 
     fn apply_vanished(&mut self, VanishedChange { key, old, new }: &VanishedChange) {
@@ -336,16 +354,37 @@ fn retained_claim(host: &HostId, member: &MemberId, vanished: &VanishedMember) -
 
 /// A limited host must not use up the region's clock, so only the lower half of its counters advances it. The same goes for
 /// all records of networks, because hosts copy them from each other.
-fn highest_counter(host: &Host) -> u64 {
-    let is_low = |counter: &u64| *counter < COUNTER_MAX / 2;
-    let networks =
-        host.records.networks.values().flat_map(|record| [record.counter, record.settings_counter()]);
-    let own = host.records.members.values().map(|record| record.counter).chain([host.records.host.counter]);
-    networks
-        .filter(is_low)
-        .chain(own.filter(|counter| !host.is_limited() || is_low(counter)))
-        .max()
-        .unwrap_or(0)
+fn highest_counter(change: &HostChange) -> u64 {
+    let Some(host) = change.new else { return 0 };
+    // The counters of a host that is no longer limited count anew.
+    let old = change.old.filter(|old| old.is_limited() == host.is_limited());
+    let change = HostChange { old, ..*change };
+
+    let networks = change.networks().filter_map(|network| network.new);
+    let of_networks = networks.flat_map(|record| [record.counter, record.settings_counter()]);
+    let of_members = change.members().filter_map(|member| Some(member.new?.counter));
+    let own = of_members.chain([host.records.host.counter]);
+    let counted =
+        of_networks.filter(is_low).chain(own.filter(|counter| !host.is_limited() || is_low(counter)));
+    counted.max().unwrap_or(0)
+}
+
+fn is_low(counter: &u64) -> bool {
+    *counter < COUNTER_MAX / 2
+}
+
+/// A stopped service has no member record, but hides names in its network.
+fn with_other_stopped_services(change: &HostChange) -> ChangedNetworks {
+    let old = change.old.map(|host| &host.records.host.stopped_services);
+    let new = change.new.map(|host| &host.records.host.stopped_services);
+
+    let mut changed = ChangedNetworks::default();
+    if old != new {
+        for (network, ..) in old.into_iter().chain(new).flat_map(Services::iter) {
+            changed.add_addresses(network, None);
+        }
+    }
+    changed
 }
 
 #[cfg(test)]

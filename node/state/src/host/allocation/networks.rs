@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gossip::View;
 use gossip::id::{DomainName, HostId, IdOrName, Name, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{COUNTER_LAST, COUNTER_MAX, NetworkRecord, NetworkSettings};
-use gossip::view::Host;
+use gossip::view::{Host, HostChange};
+use gossip::{MapChange, View};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::Ipv4Net;
@@ -140,6 +140,10 @@ impl Winner {
         let (expired, host, record) = records.min_by_key(|(expired, host, r)| order(*expired, host, r))?;
         Some(Winner { expired, host: host.clone(), record: settings.apply(record) })
     }
+}
+
+fn is_expired(host: &Host) -> bool {
+    host.liveness == Liveness::Expired
 }
 
 /// The counter from which a host's settings lose to all others. With the highest counter, a host could fix a setting for
@@ -277,31 +281,36 @@ impl Networks {
     }
 
     /// Queues the changes to one host's network records. [`settle`](Self::settle) applies all queued changes.
-    pub(super) fn apply(&mut self, host: &HostId, old: Option<&Host>, new: Option<&Host>) {
-        let none = BTreeMap::new();
-        let expired = |host: Option<&Host>| host.is_none_or(|host| host.liveness == Liveness::Expired);
-        let (was_expired, expired) = (expired(old), expired(new));
-        let before = old.map_or(&none, |host| &host.records.networks);
-        let after = new.map_or(&none, |host| &host.records.networks);
-        let is_same_host = was_expired == expired && old.map(Host::is_limited) == new.map(Host::is_limited);
-        each_change(before, after, |network, old_record, new_record| {
-            if old_record == new_record && is_same_host {
-                return;
-            }
+    pub(super) fn apply(&mut self, change: &HostChange<'_>) {
+        for record in change.networks() {
+            self.queue(change, &record);
+        }
 
-            let old = old.zip(old_record).map(|(host, record)| as_counted(host, record));
-            let new = new.zip(new_record).map(|(host, record)| as_counted(host, record));
-            let current = match self.unsettled.get(network) {
-                Some(None) => return,
-                Some(winner) => winner.as_ref(),
-                None => self.winners.get(network).map(Arc::as_ref),
-            };
-            let winner =
-                Winner::after(current, RecordChange { host, expired, old: old.as_ref(), new: new.as_ref() });
-            if winner.is_none() || winner.as_ref() != current {
-                self.unsettled.insert(*network, winner);
+        let (Some(old), Some(new)) = (change.old, change.new) else { return };
+        if is_expired(old) != is_expired(new) || old.is_limited() != new.is_limited() {
+            for (key, record) in &new.records.networks {
+                if old.records.networks.get(key) == Some(record) {
+                    self.queue(change, &MapChange { key, old: Some(record), new: Some(record) });
+                }
             }
-        });
+        }
+    }
+
+    fn queue(&mut self, host: &HostChange<'_>, record: &MapChange<'_, NetworkId, NetworkRecord>) {
+        let current = match self.unsettled.get(record.key) {
+            Some(None) => return,
+            Some(winner) => winner.as_ref(),
+            None => self.winners.get(record.key).map(Arc::as_ref),
+        };
+
+        let old = host.old.zip(record.old).map(|(host, record)| as_counted(host, record));
+        let new = host.new.zip(record.new).map(|(host, record)| as_counted(host, record));
+        let expired = host.new.is_none_or(is_expired);
+        let change = RecordChange { host: host.host, expired, old: old.as_ref(), new: new.as_ref() };
+        let winner = Winner::after(current, change);
+        if winner.is_none() || winner.as_ref() != current {
+            self.unsettled.insert(*record.key, winner);
+        }
     }
 
     /// Applies the queued changes. Returns the networks whose record changed.

@@ -1,5 +1,5 @@
-//! The differences between two views, host by host. The cost of processing a change therefore depends on the number of
-//! records on the changed host, not on the size of the region. Pure.
+//! The differences between two views, host by host. The cost of processing a change therefore does not depend on the size
+//! of the region. Pure.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

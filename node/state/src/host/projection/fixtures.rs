@@ -1,14 +1,13 @@
 //! A network with members, for tests.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use gossip::View;
 use gossip::id::NetworkId;
 use gossip::liveness::Liveness;
 use gossip::record::{HostRecord, MemberState, NetworkRecord};
 use gossip::view::{Host, HostRecords};
+use gossip::{SharedMap, View};
 use netplumb::state::{NetnsRef, PrivateKey};
 
 use crate::host::allocation::DEFAULT_SUBNET;
@@ -70,7 +69,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
         let ipv6 = entries.iter().any(|e| e.claim.ipv6);
         let records = HostRecords {
             host: HostRecord::new(name.parse().unwrap(), vtep, mtu),
-            networks: BTreeMap::from([(pn(), NetworkRecord { ipv6, ..network_record() })]),
+            networks: SharedMap::from_iter([(pn(), NetworkRecord { ipv6, ..network_record() })]),
             members: entries.iter().map(|e| ((e.network, e.member.clone()), e.record())).collect(),
             seal: None,
             limit: Default::default(),
