@@ -104,7 +104,7 @@ impl AgentState {
 
     /// Whether this host may lack rules.
     pub fn rule_standing(&self, now: Instant) -> RuleStanding {
-        self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, now)
+        self.rules.standing(&self.gossiped, &self.journal.region.rules, &self.here.host, now)
     }
 
     /// The best host for a command that needs an issuer: this one, a live one, or the last one known.

@@ -21,7 +21,7 @@ use gossip::record::NetworkRecord;
 use gossip::trust::Statements;
 use gossip::{KnownHost, View};
 use node_state::host::Event;
-use node_state::host::model::{Entry, HostItems, Item, ItemFile, ItemId};
+use node_state::host::model::{Entry, HostItems, Item, ItemFile, ItemId, RegionItems};
 
 pub use budget::WriteBudget;
 pub use directory::{
@@ -46,8 +46,10 @@ pub struct StoredState {
     pub entries: Vec<Entry>,
     /// The networks that were created on this host, as last published.
     pub networks: BTreeMap<NetworkId, NetworkRecord>,
-    /// The rest of the journal.
+    /// What the journal has about the host as a whole.
     pub host: HostItems,
+    /// Its copy of what belongs to the whole region.
+    pub region: RegionItems,
     /// The other hosts of the region, as last seen.
     pub known: Vec<KnownHost>,
     /// This host's own records, as last saved.
@@ -72,7 +74,8 @@ impl StoredState {
     pub fn items(&self) -> BTreeMap<ItemId, Item> {
         let members = self.entries.iter().map(|entry| Item::Member(Box::new(entry.clone())));
         let networks = self.networks.iter().map(|(network, record)| Item::Network(*network, record.clone()));
-        members.chain(networks).chain(self.host.items()).map(|item| (item.id(), item)).collect()
+        let others = self.host.items().into_iter().chain(self.region.items());
+        members.chain(networks).chain(others).map(|item| (item.id(), item)).collect()
     }
 }
 

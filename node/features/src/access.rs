@@ -48,7 +48,7 @@ pub async fn forget_lost(handle: &Handle) -> Result<ForgottenAccess, Error> {
 
 fn findings(state: &AgentState) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (key, entry) in own_list::lost(&state.journal.host, &state.here, gossip::unix_s().cast_unsigned()) {
+    for (key, entry) in own_list::lost(&state.journal, &state.here, gossip::unix_s().cast_unsigned()) {
         let what = format!("this host has lost {}, as after a restore or a new installation", entry.what);
         let fix = format!("add again what you still need, and then run `{FORGET}`");
         let finding = Finding::warning("access-lost", key.name(), what, fix);

@@ -251,6 +251,7 @@ fn restore_journal(
     let is_list_damaged = stored.is_damaged(ItemFile::ENFORCED);
     let mut journal = Journal::restore(stored.entries, stored.networks, cool_down_ends);
     journal.host = stored.host;
+    journal.region = stored.region;
     journal.restore_rules(&identity.trust.current(), is_list_damaged);
     journal
         .host

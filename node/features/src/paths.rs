@@ -219,7 +219,7 @@ impl Paths {
             called.retain(|host, _| !is_gone(host));
             let mut plan = plan::plan(&state.view, &state.here, &settings, |host| links.route_to(host));
             if state.here.links.is_remote {
-                plan.relays.extend(plan::absent_relays(&state.view, &state.journal.host.absent));
+                plan.relays.extend(plan::absent_relays(&state.view, &state.journal.region.absent));
             }
             plan.calls.extend(waiting.keys().chain(called.values()).cloned());
             let former = former_addresses(&state, &plan, &links);

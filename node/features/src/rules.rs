@@ -159,7 +159,7 @@ fn edited(
     edit: &PolicyEdit,
     run: u64,
 ) -> Result<(Policy, EditStamp), Error> {
-    let (id, book) = (network.id(&local.here.region), &local.journal.host.rules);
+    let (id, book) = (network.id(&local.here.region), &local.journal.region.rules);
     let awaited = match local.rule_standing() {
         RuleStanding::Missing { holder, .. } => {
             Some(format!("this host has not received the rules of host {holder} yet"))
@@ -213,13 +213,13 @@ fn sign(local: &mut HostState, policy: &Policy, key: &SigningKey, trust: &Trust)
 
 /// Adds a verified statement, and reports what it changes.
 fn accept(local: &mut HostState, signed: Signed, policy: Policy, trust: &Trust) {
-    let (network, before) = (policy.network, local.journal.host.rules.policy(policy.network).cloned());
+    let (network, before) = (policy.network, local.journal.region.rules.policy(policy.network).cloned());
     local.journal_mut().add_rules(signed, policy, trust);
     let is_new = |now: &&Arc<Policy>| {
         before.as_ref().is_none_or(|before| (before.mode(), before.rules()) != (now.mode(), now.rules()))
     };
     let is_of_interest = |_: &&Arc<Policy>| local.facts.issues || local.journal.networks().contains(&network);
-    if let Some(now) = local.journal.host.rules.policy(network).filter(is_new).filter(is_of_interest) {
+    if let Some(now) = local.journal.region.rules.policy(network).filter(is_new).filter(is_of_interest) {
         let before = before.unwrap_or_else(|| Arc::new(Policy::new(&now.region, &now.written())));
         let what = difference::describe(&before, now);
         local.events.add(EventKind::RulesChanged, what);
@@ -234,7 +234,7 @@ async fn confirm(
     let has_arrived = |state: &AgentState| {
         state
             .journal
-            .host
+            .region
             .rules
             .policy(network)
             .is_some_and(|policy| policy.has_seen(stamp) && !policy.is_lost())
@@ -245,7 +245,7 @@ async fn confirm(
         confirmed = saved.map_err(|error| lost_at_restart(error).message);
     }
     let state = handle.snapshot();
-    let is_open = state.here.guard.is_none() && state.journal.host.rules.mode(network) != RuleMode::Off;
+    let is_open = state.here.guard.is_none() && state.journal.region.rules.mode(network) != RuleMode::Off;
     Some(if is_open {
         Err("it is unguarded, so its containers accept everything".to_owned())
     } else {
@@ -259,14 +259,14 @@ async fn sign_again(handle: Handle, certificates: Certificates) -> Result<(), Er
     loop {
         tick.tick().await;
         let (book, trust) =
-            (handle.state.borrow().journal.host.rules.clone(), certificates.identity.trust.current());
+            (handle.state.borrow().journal.region.rules.clone(), certificates.identity.trust.current());
         if book.digest().is_none() || book.unsettled(&trust).is_empty() {
             continue;
         }
         let Ok(Some(authority)) = certificates.authority() else { continue };
         handle
             .change(move |local| {
-                for policy in local.journal.host.rules.unsettled(&trust) {
+                for policy in local.journal.region.rules.unsettled(&trust) {
                     if let Err(error) = sign(local, &policy, authority.key(), &trust) {
                         tracing::debug!(network = %policy.written(), "{error}");
                     }

@@ -131,7 +131,7 @@ impl WantedNetworks {
         let hosts = || view.remaining_hosts().map(|(_, host)| &host.records);
         let mut announced = BTreeSet::from_iter(hosts().flat_map(|of| &of.host.removed_networks).copied());
         let mut removed = announced.clone();
-        removed.extend(journal.host.removals.networks.iter().map(|(id, _)| id));
+        removed.extend(journal.region.removals.networks.iter().map(|(id, _)| id));
         removed.retain(|id| {
             !(state.networks.get(*id).is_some()
                 && (view.is_in_use(*id) || journal.created_networks().contains_key(id)))

@@ -292,7 +292,7 @@ impl HostState {
 
     /// Whether this host's rules count as current.
     pub fn rule_standing(&self) -> RuleStanding {
-        self.rules.standing(&self.gossiped, &self.journal.host.rules, &self.here.host, self.now)
+        self.rules.standing(&self.gossiped, &self.journal.region.rules, &self.here.host, self.now)
     }
 
     /// Reports what has changed, and publishes a new underlay MTU.

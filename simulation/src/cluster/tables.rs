@@ -36,7 +36,7 @@ pub fn edit_rules(
     let features = cluster.features(host)?;
     let key = gossip::testing::authority(&cluster.region).key().clone();
     let before =
-        features.handle.snapshot().journal.host.rules.policy(network).map_or(0, |policy| policy.version());
+        features.handle.snapshot().journal.region.rules.policy(network).map_or(0, |policy| policy.version());
     let witness = Witness::new(cluster, host, network);
 
     let mut changes = BTreeMap::new();
@@ -98,7 +98,7 @@ pub fn lose_rules(cluster: &mut Cluster, host: usize, loss: RulesLoss) -> anyhow
 /// Does what the finding `rules-lost` says, once no host has other rules to send.
 pub fn replace_lost_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
     let joined = cluster.agents().filter(|(.., state)| state.not_joined.is_none());
-    let books = Vec::from_iter(joined.map(|(host, _, state)| (host, state.journal.host.rules.clone())));
+    let books = Vec::from_iter(joined.map(|(host, _, state)| (host, state.journal.region.rules.clone())));
     let is_final =
         books.len() == cluster.agents().count() && books.iter().all(|(_, book)| *book == books[0].1);
     let lost = books

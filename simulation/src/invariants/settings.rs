@@ -37,7 +37,7 @@ pub fn settle_settings(cluster: &Cluster) {
 
 /// None if the setting's member or network does not exist.
 fn value_of(cluster: &Cluster, state: &AgentState, setting: &Setting) -> Option<SettingValue> {
-    let book = &state.journal.host.rules;
+    let book = &state.journal.region.rules;
     let flag = match setting {
         Setting::Mode(network) => return Some(SettingValue::Mode(book.mode(*network))),
         Setting::Rule(network, rule) => {

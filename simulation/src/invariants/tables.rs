@@ -143,7 +143,7 @@ pub fn check_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut known = std::mem::take(&mut cluster.known_rules);
     let last = std::mem::take(&mut known.last);
     for (number, _, state) in cluster.agents() {
-        for policy in state.journal.host.rules.policies() {
+        for policy in state.journal.region.rules.policies() {
             known.by_version.insert((number, policy.network, policy.version()), policy.clone());
             known.last.insert((number, policy.network), policy.version());
         }
@@ -186,14 +186,14 @@ pub fn check_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
 
 pub fn check_complete(cluster: &Cluster) -> anyhow::Result<()> {
     let Some((_, _, first)) = cluster.agents().next() else { return Ok(()) };
-    let book = &first.journal.host.rules;
+    let book = &first.journal.region.rules;
     ensure!(
-        cluster.agents().all(|(_, _, state)| state.journal.host.rules == *book),
+        cluster.agents().all(|(_, _, state)| state.journal.region.rules == *book),
         "the hosts have different rules"
     );
     for (_, host, state) in cluster.agents() {
         ensure!(
-            state.journal.host.rules.policies().all(|policy| !policy.is_lost()),
+            state.journal.region.rules.policies().all(|policy| !policy.is_lost()),
             "{} has lost rules",
             host.label()
         );
@@ -273,7 +273,7 @@ fn expected_destinations(
 pub fn have_newest_rules(cluster: &Cluster) -> bool {
     let mut newest = BTreeMap::new();
     for (_, _, state) in cluster.agents() {
-        for policy in state.journal.host.rules.policies() {
+        for policy in state.journal.region.rules.policies() {
             newest
                 .entry(policy.network)
                 .and_modify(|version| *version = policy.version().max(*version))

@@ -182,7 +182,8 @@ impl Runner {
             Operation::WithdrawRule(host, network) => {
                 let network = self.networks[network];
                 let journal = self.cluster.features(host)?.handle.snapshot().journal;
-                let Some(rule) = journal.host.rules.policy(network).and_then(|policy| policy.rules().first())
+                let Some(rule) =
+                    journal.region.rules.policy(network).and_then(|policy| policy.rules().first())
                 else {
                     return Ok(());
                 };
@@ -200,7 +201,7 @@ impl Runner {
                 let edit = match state.is_some_and(|state| {
                     state
                         .journal
-                        .host
+                        .region
                         .rules
                         .policy(network)
                         .is_some_and(|policy| rules.is_subset(policy.rules()))
@@ -257,7 +258,7 @@ impl Runner {
             }
             Operation::ExpectWithoutRules(expected) => {
                 let without = self.cluster.agents().filter(|(.., state)| {
-                    state.journal.host.rules.policies().any(|policy| policy.is_lost())
+                    state.journal.region.rules.policies().any(|policy| policy.is_lost())
                         || matches!(state.rule_standing(Instant::now()), RuleStanding::Missing { .. })
                 });
                 let without = Vec::from_iter(without.map(|(host, ..)| host));

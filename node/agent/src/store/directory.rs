@@ -14,7 +14,7 @@ use gossip::trust::Statements;
 use gossip::trust::statement::{Authorities, Revocation};
 use gossip::{KnownHost, View};
 use node_state::host::Event;
-use node_state::host::model::{HostItems, Item, ItemFile, ItemId};
+use node_state::host::model::{HostItem, HostItems, Item, ItemFile, ItemId, RegionItems};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ pub(super) const LIMITED_MACHINES: &str = "limited-machines";
 pub(super) const EVENTS: &str = "events.json";
 
 /// A directory with `members/<member>.json`, `networks/<network>.json`, `docker/<Docker network>`, `generation`,
-/// `starts`, the files above, and those of [`HostItems::fields`].
+/// `starts`, the files above, and those of [`ItemFile::all`].
 #[derive(Debug, Clone)]
 pub struct DirStore {
     dir: Arc<PathBuf>,
@@ -97,17 +97,20 @@ impl DirStore {
         Ok(all)
     }
 
-    fn read_host_items(&self, damaged: &mut Vec<PathBuf>) -> io::Result<HostItems> {
-        let mut host = HostItems { draining: self.dir.join(DRAINING).try_exists()?, ..HostItems::default() };
+    fn read_fields(
+        &self,
+        fields: Vec<(ItemFile, &mut dyn HostItem)>,
+        damaged: &mut Vec<PathBuf>,
+    ) -> io::Result<()> {
         let mut harmless = Vec::new();
-        for (file, field) in host.fields() {
+        for (file, field) in fields {
             let path = self.dir.join(file.name);
             let Some(bytes) = if_found(fs::read(&path))? else { continue };
             if field.decode(&bytes).is_err() {
                 set_aside(&path, if file.is_essential { &mut *damaged } else { &mut harmless })?;
             }
         }
-        Ok(host)
+        Ok(())
     }
 
     /// The region's statements, without the rest of the state.
@@ -249,7 +252,7 @@ pub fn forget_region(dir: &Path) -> io::Result<()> {
             remove(&file)?;
         }
     }
-    for (file, _) in HostItems::default().fields() {
+    for file in ItemFile::all() {
         remove(&dir.join(file.name))?;
     }
     [VIEW, PUBLISHED, STATEMENTS_COPY, STATEMENTS, EVENTS, REACHED_ADDRESS, DISPLACED, LIMITED_MACHINES]
@@ -308,7 +311,12 @@ impl Store for DirStore {
         let starts = self.read_numbers("starts", &mut damaged)?;
         let known = read_json(&self.dir.join(VIEW), &mut damaged)?.unwrap_or_default();
         let statements = self.read_statements(&mut damaged)?;
-        let host = self.read_host_items(&mut damaged)?;
+
+        let mut host = HostItems { draining: self.dir.join(DRAINING).try_exists()?, ..HostItems::default() };
+        let mut region = RegionItems::default();
+        self.read_fields(host.fields(), &mut damaged)?;
+        self.read_fields(region.fields(), &mut damaged)?;
+
         // Do not report damage to the following files: that would start a search for lost members.
         let published = read_json(&self.dir.join(PUBLISHED), &mut Vec::new())?;
         let events: Vec<serde_json::Value> =
@@ -322,6 +330,7 @@ impl Store for DirStore {
             entries,
             networks,
             host,
+            region,
             known,
             published,
             statements,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use node_state::host::model::{HostItems, ItemFile};
+use node_state::host::model::ItemFile;
 
 use super::directory::{
     DISPLACED, DRAINING, EVENTS, LIMITED_MACHINES, PUBLISHED, REACHED_ADDRESS, STATEMENTS, STATEMENTS_COPY,
@@ -27,7 +27,7 @@ pub fn read_lasting_files(dir: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> 
         PUBLISHED,
         "generation",
     ];
-    names.extend(HostItems::default().fields().into_iter().map(|(file, _)| file.name));
+    names.extend(ItemFile::all().into_iter().map(|file| file.name));
 
     let mut paths = Vec::from_iter(names.into_iter().map(PathBuf::from));
     for file in files_in(&dir.join("networks"))? {

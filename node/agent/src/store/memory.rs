@@ -147,7 +147,7 @@ impl Store for MemoryStore {
                     Item::Host(..) => {}
                 }
             }
-            for (file, field) in stored.host.fields() {
+            for (file, field) in stored.host.fields().into_iter().chain(stored.region.fields()) {
                 if let Some(Item::Host(_, content)) = contents.journal.get(&ItemId::Host(file)) {
                     field.decode(&content.encode()?)?;
                 }

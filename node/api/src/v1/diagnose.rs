@@ -136,7 +136,7 @@ pub(crate) async fn explain_path(
         tokio::join!(sides(api, &from, &to, stable), path, listening, exposed_targets(api, &to, ports));
     let state = api.state.borrow().clone();
     let app = |end: &PathEnd| find::record(&state.view, end).map(AppSelector::of);
-    let rules = state.journal.host.rules.in_effect(to.network).zip(app(&from).zip(app(&to)));
+    let rules = state.journal.region.rules.in_effect(to.network).zip(app(&from).zip(app(&to)));
     let rules = rules.map(|(policy, apps)| rules_step(&policy.written(), policy, apps, ports));
     let (balance, listen) = (
         stable.map(|address| balance_step(address, &from, &near)),

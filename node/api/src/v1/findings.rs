@@ -51,7 +51,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<Vec<HostFin
         .remaining_hosts()
         .filter(|(_, host)| host.liveness.is_up() || !host.records.host.ephemeral);
     let mut hosts = BTreeSet::from_iter(expected.map(|(id, _)| id.clone()));
-    hosts.extend(state.journal.host.absent.keys().cloned());
+    hosts.extend(state.journal.region.absent.keys().cloned());
 
     let reports = stream::iter(hosts).map(|host| report(&api, &state, host));
     Ok(Json(reports.buffered(CONCURRENCY).collect().await))

@@ -63,7 +63,7 @@ pub(crate) async fn map(
 /// Builds a network's map, with the traffic that its rules deny.
 pub(crate) async fn network_map(api: &ApiState, network: NetworkId) -> TrafficMap {
     let state = api.state.borrow().clone();
-    let Some(policy) = state.journal.host.rules.in_effect(network) else {
+    let Some(policy) = state.journal.region.rules.in_effect(network) else {
         return traffic_map(api, network).await;
     };
     let (mut map, (denied, _)) = tokio::join!(traffic_map(api, network), denied(api, network, false));

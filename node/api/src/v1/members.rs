@@ -346,7 +346,7 @@ fn response(config: &Config, state: &AgentState, entry: &Entry, applied: Propaga
             .note()
             .into_iter()
             .chain(seeds_unreachable(state, config).map(|finding| finding.message))
-            .chain(state.journal.host.rules.policy(entry.network).filter(|policy| policy.is_lost()).map(|_| {
+            .chain(state.journal.region.rules.policy(entry.network).filter(|policy| policy.is_lost()).map(|_| {
                 "the container is cut off, because this host has lost the network's rules; see `warren status`".to_owned()
             }))
             .collect(),

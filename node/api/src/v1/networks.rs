@@ -224,7 +224,7 @@ fn row(state: &AgentState, network: NetworkId, record: &NetworkRecord, members: 
         requests: record.observes_requests(),
         balance: record.balances(),
         internal: record.is_internal(),
-        rules: state.journal.host.rules.mode(network),
+        rules: state.journal.region.rules.mode(network),
         ipv6: record.ipv6,
         domains: record.domains().map(ToString::to_string).collect(),
         ifname_prefix: record.ifname_prefix().to_owned(),
@@ -319,7 +319,7 @@ pub(crate) async fn remove(
 ) -> Result<NoContent, Rejection> {
     let id = network.id(&api.config.region);
     let has_ended = Networks::settings(&api.state.borrow().view, id).is_none();
-    let is_removed = api.state.borrow().journal.host.removals.networks.get(&id).is_some();
+    let is_removed = api.state.borrow().journal.region.removals.networks.get(&id).is_some();
     if has_ended && !is_removed && api.runtime_networks.mirrored.borrow().contains(&id) {
         api.agent.handle.change(move |local| remove_if_unused(local, id)).await?;
         api.agent.handle.record(EventKind::NetworkRemoved, format!("network {network} removed")).await;

@@ -175,7 +175,7 @@ fn detail(api: &ApiState) -> RegionDetail {
     let mut issuing = BTreeSet::from_iter(
         state.view.hosts.iter().filter(|(_, host)| host.records.host.issues).map(|(id, _)| id),
     );
-    issuing.extend(state.journal.host.absent.iter().filter(|(_, host)| host.issues).map(|(id, _)| id));
+    issuing.extend(state.journal.region.absent.iter().filter(|(_, host)| host.issues).map(|(id, _)| id));
     let keys = keys(&state, &trust, &certificates);
     RegionDetail {
         removed: keys.keys().filter(|host| is_removed(&state, host)).cloned().collect(),

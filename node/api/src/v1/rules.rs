@@ -90,14 +90,14 @@ fn policy(state: &AgentState, written: &IdOrName<NetworkId>) -> Result<Policy, E
             &IdOrName::new(network, Networks::settings(&state.view, network)?.name),
         ))
     };
-    let policy = state.journal.host.rules.policy(network).map(|policy| Policy::clone(policy)).or_else(new);
+    let policy = state.journal.region.rules.policy(network).map(|policy| Policy::clone(policy)).or_else(new);
     policy.ok_or_else(|| {
         Error::not_found(format!("network {written} not found")).hint("`warren networks` lists all networks")
     })
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<RuleList>> {
-    let book = api.state.borrow().journal.host.rules.clone();
+    let book = api.state.borrow().journal.region.rules.clone();
     let mut lists: Vec<RuleList> = book.policies().map(|policy| RuleList::of(policy)).collect();
     lists.retain(|list| list.mode != RuleMode::Off || !list.rules.is_empty());
     lists.sort_by(|a, b| a.network_name.cmp(&b.network_name));

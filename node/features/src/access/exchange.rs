@@ -126,7 +126,7 @@ impl AccessExchange {
     }
 
     fn own_lists(&self) -> AccessLists {
-        let lists = AccessLists::clone(&self.handle.state.borrow().journal.host.access);
+        let lists = AccessLists::clone(&self.handle.state.borrow().journal.region.access);
         self.shared_part(lists)
     }
 
@@ -153,7 +153,7 @@ async fn receive(handle: &Handle, lists: AccessLists) -> Result<(), Error> {
 
 fn merge(local: &mut HostState, lists: AccessLists) {
     for (host, copy) in lists {
-        let known = &local.journal.host.access;
+        let known = &local.journal.region.access;
         if known.len() < LISTS_MAX || known.contains_key(&host) || host == local.here.host {
             let mut list = own_list::list_of(local, &host);
             list.merge(copy.iter());
@@ -175,8 +175,8 @@ async fn keep_compared(handle: Handle) -> Result<(), Error> {
         let state = handle.snapshot();
         let hosts = reachable_hosts(&state);
         // A machine that resumes from a snapshot of its memory starts a new generation.
-        let has_changed = state.journal.host.access != lists || state.generation != generation;
-        lists = state.journal.host.access.clone();
+        let has_changed = state.journal.region.access != lists || state.generation != generation;
+        lists = state.journal.region.access.clone();
         generation = state.generation;
         drop(state);
 
@@ -193,7 +193,7 @@ async fn keep_compared(handle: Handle) -> Result<(), Error> {
         mark_compared(&handle).await?;
         former_hosts = hosts;
 
-        _ = timeout(TICK, states.wait_for(|state| !Arc::ptr_eq(&state.journal.host.access, &lists))).await;
+        _ = timeout(TICK, states.wait_for(|state| !Arc::ptr_eq(&state.journal.region.access, &lists))).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gossip::id::HostId;
-use node_state::host::model::{AccessKey, AccessKind, AccessList, HostItems};
+use node_state::host::model::{AccessKey, AccessKind, AccessList, HostItems, Journal};
 use node_state::host::projection::LocalHost;
 use node_state::host::{EventKind, HostState};
 
@@ -109,10 +109,10 @@ fn restrict(items: &mut HostItems, key: &AccessKey, uses_left: usize) {
 }
 
 /// What this host has added and not withdrawn, but no longer stores.
-pub(super) fn lost(items: &HostItems, here: &LocalHost, now_s: u64) -> AccessEntries {
-    let stored = held::entries(items, &here.region);
+pub(super) fn lost(journal: &Journal, here: &LocalHost, now_s: u64) -> AccessEntries {
+    let stored = held::entries(&journal.host, &here.region);
     let mut lost = AccessEntries::new();
-    for (key, entry) in items.access.get(&here.host).into_iter().flat_map(AccessList::iter) {
+    for (key, entry) in journal.region.access.get(&here.host).into_iter().flat_map(AccessList::iter) {
         if held::is_valid(entry, now_s)
             && !stored.contains_key(key)
             && !stored.keys().any(|own| own.has_name_of(key))
@@ -126,7 +126,7 @@ pub(super) fn lost(items: &HostItems, here: &LocalHost, now_s: u64) -> AccessEnt
 pub(super) fn forget_lost(local: &mut HostState) -> Vec<String> {
     let here = local.here.host.clone();
     let mut forgotten = Vec::new();
-    for (key, entry) in lost(&local.journal.host, &local.here, now_s(local)) {
+    for (key, entry) in lost(&local.journal, &local.here, now_s(local)) {
         end(local, &here, &key);
         local.events.add(event_kind(&key), format!("forgot {}, which was lost", entry.what));
         forgotten.push(entry.what);
@@ -142,12 +142,12 @@ pub(crate) fn end(local: &mut HostState, host: &HostId, key: &AccessKey) {
 }
 
 pub(super) fn list_of(local: &HostState, host: &HostId) -> AccessList {
-    local.journal.host.access.get(host).cloned().unwrap_or_default()
+    local.journal.region.access.get(host).cloned().unwrap_or_default()
 }
 
 pub(super) fn store(local: &mut HostState, host: HostId, list: AccessList) {
     if list != list_of(local, &host) {
-        Arc::make_mut(&mut local.journal_mut().host.access).insert(host, list);
+        Arc::make_mut(&mut local.journal_mut().region.access).insert(host, list);
     }
 }
 

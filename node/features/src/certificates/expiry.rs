@@ -55,8 +55,8 @@ pub(super) fn own(certificates: &Certificates, state: &AgentState, now: i64) -> 
 pub(super) fn expired_hosts(certificates: &Certificates, state: &AgentState, now: i64) -> BTreeSet<HostId> {
     let mut hosts = BTreeSet::from_iter(certificates.waiting.names());
     hosts.retain(|host| {
-        let is_removed = state.journal.host.removals.hosts.get(host).is_some()
-            && !state.journal.host.absent.contains_key(host);
+        let is_removed = state.journal.region.removals.hosts.get(host).is_some()
+            && !state.journal.region.absent.contains_key(host);
         !is_removed && !state.view.hosts.contains_key(host)
     });
 
@@ -104,7 +104,7 @@ pub(super) fn absent_hosts(state: &AgentState, reported: &BTreeSet<HostId>, now:
     let mut findings = Vec::new();
     let due = state
         .journal
-        .host
+        .region
         .absent
         .iter()
         .filter(|(id, host)| host.expires - now < WARNING_S && !reported.contains(*id));

@@ -105,7 +105,7 @@ fn no_issuer(certificates: &Certificates, state: &AgentState, now: i64) -> Optio
 
     // A host that hears nobody knows nothing about the issuers.
     let state_dir = certificates.config.state_dir.display();
-    let absent = state.journal.host.absent.iter().find(|(_, host)| host.issues).map(|(id, _)| id);
+    let absent = state.journal.region.absent.iter().find(|(_, host)| host.issues).map(|(id, _)| id);
     let silent = state.issuer().or(absent);
     if state.view.hosts_up().count() == 1 && (silent.is_some() || state.view.remaining_hosts().count() > 1) {
         let what = format!("the issuer {} has not been heard for long, nor has any other host", silent?);

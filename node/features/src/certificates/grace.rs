@@ -154,7 +154,7 @@ fn next_period(local: &HostState, own: Validity, now: i64) -> Option<GracePeriod
     let since_s = items.issuer_contact.lost_since(own, was_renewable, time_s)?;
     let hosts = before.map(|period| period.hosts.clone()).unwrap_or_default();
     let mut period = GracePeriod { own_expires: own.to, since_s, confirmed_s, hosts };
-    period.follow(view, &items.absent, &items.removals.hosts);
+    period.follow(view, &local.journal.region.absent, &local.journal.region.removals.hosts);
     Some(period)
 }
 

@@ -31,7 +31,7 @@ pub fn keys(
         state.view.removed_hosts.iter().filter_map(|(host, of)| Some((host, of.seal.as_ref()?.key()?)));
     let present =
         certificates.iter().filter_map(|(host, of)| Some((host, HostCertificate::read(of).ok()?.key)));
-    let absent = state.journal.host.absent.iter().map(|(host, absent)| (host, absent.key));
+    let absent = state.journal.region.absent.iter().map(|(host, absent)| (host, absent.key));
     let all = admitted.chain(absent).chain(issuers).chain(removed).chain(present);
     all.filter(|(_, key)| !trust.revoked().contains_key(key)).map(|(host, key)| (host.clone(), key)).collect()
 }
@@ -43,9 +43,9 @@ pub fn is_removed(state: &AgentState, host: &HostId) -> bool {
     }
 
     // The invitations do not count a removed issuer as gone, because its name is not free.
-    let items = &state.journal.host;
-    items.invitations.is_gone(host)
-        || (items.removals.hosts.get(host).is_some() && !items.absent.contains_key(host))
+    let region = &state.journal.region;
+    state.journal.host.invitations.is_gone(host)
+        || (region.removals.hosts.get(host).is_some() && !region.absent.contains_key(host))
 }
 
 /// The hosts that still depend on a retiring authority.

@@ -68,7 +68,7 @@ pub(super) fn readmit(local: &mut HostState, identity: &Identity, host: &HostId)
                 .hint("if you trust that machine again, run `warren down` there, and add it as a new host"));
         }
 
-        let was_removed = local.journal.host.removals.hosts.get(host).is_some();
+        let was_removed = local.journal.region.removals.hosts.get(host).is_some();
         let error = match was_removed {
             true => Error::conflict(format!("{host} was removed from the region")),
             false => Error::not_found(format!("this issuer knows no host {host}")),
@@ -87,11 +87,11 @@ pub(super) fn readmit(local: &mut HostState, identity: &Identity, host: &HostId)
 /// The key of a host that has neither left nor been removed or revoked.
 fn member_key(local: &mut HostState, identity: &Identity, host: &HostId) -> Option<VerifyingKey> {
     let journal = local.journal.clone();
-    let removed = journal.host.removals.hosts.get(host);
+    let removed = journal.region.removals.hosts.get(host);
     let generation = local.gossiped().hosts.get(host).map(|host| host.generation);
     let names = HostNames { local, identity };
 
-    let key = match journal.host.absent.get(host) {
+    let key = match journal.region.absent.get(host) {
         _ if generation.is_some() => names.published_key(host).filter(|_| removed < generation),
         Some(absent) => (removed < Some(absent.generation)).then_some(absent.key),
         None => journal.host.invitations.owner(host).copied().filter(|_| removed.is_none()),

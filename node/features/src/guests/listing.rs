@@ -48,7 +48,7 @@ pub(super) async fn of_region(handle: &Handle, own: Vec<GuestRow>) -> GuestList 
         return list;
     }
 
-    let mut hosts = BTreeSet::from_iter(state.journal.host.absent.keys().cloned());
+    let mut hosts = BTreeSet::from_iter(state.journal.region.absent.keys().cloned());
     hosts.extend(
         state.view.remaining_hosts().filter(|(_, host)| may_have_guests(host)).map(|(id, _)| id.clone()),
     );

@@ -21,7 +21,7 @@ pub(super) fn replaced_by(guest: &Guest, state: &AgentState) -> Vec<FormerGuest>
         guest.networks.iter().map(|joined| joined.network.id(&state.here.region)).collect();
 
     let mut replaced = Vec::new();
-    for (host, list) in state.journal.host.access.iter() {
+    for (host, list) in state.journal.region.access.iter() {
         if state.here.limit.is_set() || state.view.hosts.get(host).is_some_and(|host| host.liveness.is_up()) {
             continue;
         }
@@ -45,7 +45,7 @@ impl FormerGuest {
     /// What to tell the operator, unless the file had ended already.
     pub(super) fn note(&self, state: &AgentState) -> Option<String> {
         let entry =
-            state.journal.host.access.get(&self.host)?.get(&self.key).filter(|entry| entry.is_open())?;
+            state.journal.region.access.get(&self.host)?.get(&self.key).filter(|entry| entry.is_open())?;
         Some(format!(
             "this replaces {} on {}, which removes it as soon as it reaches the region again",
             entry.what, self.host

@@ -35,7 +35,7 @@ fn rules_note(guest: &Guest, GuestNetwork { network, .. }: &GuestNetwork, state:
     let name = &guest.name;
     let id = network.id(&state.here.region);
     let Some(policy) =
-        state.journal.host.rules.policy(id).filter(|policy| policy.mode() == RuleMode::Enforce)
+        state.journal.region.rules.policy(id).filter(|policy| policy.mode() == RuleMode::Enforce)
     else {
         return format!("{network} enforces no rules, so {name} reaches every port in it");
     };

@@ -199,7 +199,7 @@ pub(super) fn check_accepts_members(
     if let Some(reason) = capacity::check(&local.journal)? {
         return Ok(Some(reason));
     }
-    if local.here.guard.is_none() && local.journal.host.rules.mode(network) == RuleMode::Enforce {
+    if local.here.guard.is_none() && local.journal.region.rules.mode(network) == RuleMode::Enforce {
         let (host, network) = (&local.here.host, local.resources().ledger.networks.written(network));
         return Err(Error::conflict(format!(
             "{network} enforces rules, which the unguarded host {host} cannot do"
@@ -215,7 +215,7 @@ fn check_has_rules(local: &HostState, network: NetworkId, may_wait: bool) -> Res
         .rules
         .unverified()
         .remove(&network)
-        .filter(|_| local.journal.host.rules.policy(network).is_none());
+        .filter(|_| local.journal.region.rules.policy(network).is_none());
     let reason = match (unverified, local.rule_standing()) {
         (Some(host), _) => format!(
             "no issuer has signed the network's rules, which host {host} has; start an issuer's agent"

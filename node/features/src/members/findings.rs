@@ -99,7 +99,7 @@ fn altered_tables(journal: &Journal, status: &KernelStatus) -> Vec<Finding> {
 /// A container whose table of connections is nearly full. Its new connections would be dropped.
 fn full_conntrack(AgentState { journal, stable, .. }: &AgentState) -> Option<Finding> {
     let is_tracked =
-        |entry: &&Entry| stable.concern(entry) || journal.host.rules.in_effect(entry.network).is_some();
+        |entry: &&Entry| stable.concern(entry) || journal.region.rules.in_effect(entry.network).is_some();
     let tracked: Vec<_> =
         journal.durable().filter(is_tracked).filter(|entry| !entry.is_awaiting_runtime()).collect();
     if tracked.is_empty() {

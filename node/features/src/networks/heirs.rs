@@ -112,7 +112,8 @@ impl Succession {
 
     fn adopt_orphans(&mut self, local: &mut HostState) {
         self.orphans.retain(|network, orphan| {
-            let is_removed = local.journal.host.removals.networks.get(network) == Some(orphan.record.counter);
+            let is_removed =
+                local.journal.region.removals.networks.get(network) == Some(orphan.record.counter);
             let mut keepers = local.view().hosts_up().filter(|(_, host)| !host.is_limited());
             !is_removed && !keepers.any(|(_, host)| keeps_latest(host, *network, &orphan.record))
         });
@@ -210,7 +211,7 @@ fn hand_back(local: &mut HostState) {
 fn apply_removals(local: &mut HostState) {
     let journal = local.journal.clone();
     for network in journal.networks() {
-        let Some(removed) = journal.host.removals.networks.get(&network) else { continue };
+        let Some(removed) = journal.region.removals.networks.get(&network) else { continue };
         let kept = journal.created_networks().get(&network);
         let mut members = journal.all().filter(|entry| entry.network == network);
         let is_used =

@@ -84,7 +84,7 @@ fn report_creation(local: &mut HostState, written: &IdOrName<NetworkId>, record:
 fn has_removal(view: &View, journal: &Journal, network: NetworkId) -> bool {
     // The record of the host that has removed the network arrives before its list of removals.
     let is_announced = view.hosts.values().any(|host| host.records.host.removed_networks.contains(&network));
-    is_announced || journal.host.removals.networks.get(&network).is_some()
+    is_announced || journal.region.removals.networks.get(&network).is_some()
 }
 
 pub(super) fn is_wanted(view: &View, network: NetworkId) -> bool {
@@ -98,7 +98,7 @@ pub(crate) fn is_removed(view: &View, journal: &Journal, network: NetworkId) -> 
 
 /// Whether a network was removed, even if a keeper that is down has not learned of that yet.
 pub fn is_ending(view: &View, journal: &Journal, network: NetworkId, record: &NetworkRecord) -> bool {
-    let is_listed = journal.host.removals.networks.get(&network) == Some(record.counter);
+    let is_listed = journal.region.removals.networks.get(&network) == Some(record.counter);
     is_removed(view, journal, network)
         || (is_listed
             && !has_live_keeper(view, network)

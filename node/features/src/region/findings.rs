@@ -210,7 +210,7 @@ fn silent_hosts(state: &AgentState, now: Instant) -> Vec<Finding> {
     }
 
     let mut outages = BTreeMap::new();
-    for id in state.journal.host.absent.keys().filter(|id| !view.hosts.contains_key(*id)) {
+    for id in state.journal.region.absent.keys().filter(|id| !view.hosts.contains_key(*id)) {
         outages.insert(id, "more than a day".to_owned());
     }
     for (id, host) in view.remaining_hosts().filter(|(_, host)| !host.records.host.ephemeral) {

@@ -69,8 +69,8 @@ impl HostHistory {
             else {
                 continue;
             };
-            if local.journal.host.absent.get(change.host) != Some(&host) {
-                Arc::make_mut(&mut local.journal_mut().host.absent).insert(change.host.clone(), host);
+            if local.journal.region.absent.get(change.host) != Some(&host) {
+                Arc::make_mut(&mut local.journal_mut().region.absent).insert(change.host.clone(), host);
             }
         }
     }
@@ -79,9 +79,9 @@ impl HostHistory {
     fn note_removals(&self, local: &mut HostState, view: &View) {
         for id in view.removed_hosts.keys().filter(|id| !self.view.removed_hosts.contains_key(id)) {
             let Some(host) = view.hosts.get(id).filter(|host| !host.records.host.ephemeral) else { continue };
-            let removed = &local.journal.host.removals.hosts;
+            let removed = &local.journal.region.removals.hosts;
             if removed.get(id) < Some(host.generation) && !removed.knows(id, host.generation) {
-                local.journal_mut().host.removals.hosts.add(id.clone(), host.generation);
+                local.journal_mut().region.removals.hosts.add(id.clone(), host.generation);
             }
         }
     }
@@ -89,7 +89,7 @@ impl HostHistory {
     /// Ends the removal of hosts that were only cut off. Their next outage would otherwise remove them again.
     fn undo_removals(&mut self, local: &mut HostState, view: &View) {
         let mut alive_since = BTreeMap::new();
-        for (id, generation) in local.journal.host.removals.hosts.clone().iter() {
+        for (id, generation) in local.journal.region.removals.hosts.clone().iter() {
             if !view
                 .hosts
                 .get(id)
@@ -104,7 +104,7 @@ impl HostHistory {
                 || local.now >= since + 2 * local.settings.timings.detection
             {
                 tracing::debug!(host = %id, "a removed host is back");
-                local.journal_mut().host.removals.hosts.undo(id.clone());
+                local.journal_mut().region.removals.hosts.undo(id.clone());
             } else {
                 alive_since.insert(id.clone(), since);
             }
@@ -115,7 +115,7 @@ impl HostHistory {
 
 /// Drops the absent hosts that are back, or will not come back.
 fn drop_absent(local: &mut HostState, identity: &Identity) {
-    let absent = local.journal.host.absent.clone();
+    let absent = local.journal.region.absent.clone();
     let mut latest_first = Vec::from_iter(absent.iter());
     latest_first.sort_by_key(|(_, host)| Reverse(host.expires));
 
@@ -126,14 +126,14 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
     for (position, (id, host)) in latest_first.into_iter().enumerate() {
         let is_back = local.gossiped().hosts.get(id).is_some_and(|host| host.liveness.is_up());
         let is_revoked = identity.trust.current().revoked().contains_key(&host.key);
-        let is_removed = local.journal.host.removals.hosts.get(id) >= Some(host.generation);
+        let is_removed = local.journal.region.removals.hosts.get(id) >= Some(host.generation);
         let is_old = time_s.is_some_and(|time_s| time_s > host.expires + ABSENT_KEPT_S);
         if !(is_back || is_revoked || is_removed || is_old || position >= ABSENT_MAX) {
             continue;
         }
 
+        Arc::make_mut(&mut local.journal_mut().region.absent).remove(id);
         let items = &mut local.journal_mut().host;
-        Arc::make_mut(&mut items.absent).remove(id);
         if !is_back && (is_removed || is_old) {
             items.paths.called.remove(id);
             // An issuer's name stays taken until its key is revoked.
@@ -145,9 +145,9 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
 }
 
 fn for_gossip(local: &HostState) -> RegionMemory {
-    let removals = &local.journal.host.removals;
+    let removals = &local.journal.region.removals;
     let forgotten =
-        local.journal.host.absent.iter().filter(|(id, _)| !local.gossiped().hosts.contains_key(*id));
+        local.journal.region.absent.iter().filter(|(id, _)| !local.gossiped().hosts.contains_key(*id));
     RegionMemory {
         removed_hosts: removals.hosts.iter().map(|(host, generation)| (host.node_id(), generation)).collect(),
         removed_networks: removals.networks.iter().map(|(network, _)| *network).collect(),

@@ -75,7 +75,7 @@ pub(super) fn remove_host(
 
 /// Removes a host that has left the view, as it does after a day of silence.
 fn remove_forgotten(local: &mut HostState, identity: &Identity, host: &HostId) -> Result<(), Error> {
-    let absent = local.journal.host.absent.get(host).cloned();
+    let absent = local.journal.region.absent.get(host).cloned();
     let is_issuer = HostNames { local, identity }.issuer_key(host).is_some()
         || absent.as_ref().is_some_and(|absent| absent.issues);
     let frees_name = local.journal.host.invitations.owners().contains_key(host) && !is_issuer;

@@ -42,7 +42,7 @@ struct Announcement {
 
 pub(super) fn start(handle: &Handle, registry: &mut Registry) {
     registry.answer(handle, async |handle: Handle, _, ListRemovals(digest)| {
-        let removals = handle.state.borrow().journal.host.removals.clone();
+        let removals = handle.state.borrow().journal.region.removals.clone();
         Some((removals.digest() != digest).then_some(removals))
     });
     registry.spawn(keep_fetching(handle.clone()));
@@ -77,7 +77,7 @@ async fn keep_fetching(handle: Handle) -> Result<(), Error> {
             continue;
         }
 
-        let request = ListRemovals(handle.state.borrow().journal.host.removals.digest());
+        let request = ListRemovals(handle.state.borrow().journal.region.removals.digest());
         let answers = join_all(asked.iter().map(|(id, _)| handle.ask(id, &request, TIMEOUT))).await;
         for ((host, announcement), answer) in asked.into_iter().zip(answers) {
             match answer {
@@ -95,8 +95,8 @@ async fn keep_fetching(handle: Handle) -> Result<(), Error> {
 }
 
 fn merge(local: &mut HostState, removals: &Removals) {
-    let merged = local.journal.host.removals.merged(removals);
-    if merged != local.journal.host.removals {
-        local.journal_mut().host.removals = merged;
+    let merged = local.journal.region.removals.merged(removals);
+    if merged != local.journal.region.removals {
+        local.journal_mut().region.removals = merged;
     }
 }

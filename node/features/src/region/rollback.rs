@@ -27,7 +27,7 @@ pub(super) fn restore_published(local: &mut HostState, own_key: VerifyingKey) {
 
 fn restore_network(local: &mut HostState, network: NetworkId, published: NetworkRecord, is_creator: bool) {
     let Some(stored) = local.journal.created_networks().get(&network) else {
-        if local.journal.host.removals.networks.get(&network) != Some(published.counter) {
+        if local.journal.region.removals.networks.get(&network) != Some(published.counter) {
             tracing::warn!(%network, name = ?published.name, "this host's disk lacks a network that it has kept");
             local.journal_mut().create_network(network, published);
             if !is_creator {

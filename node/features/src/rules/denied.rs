@@ -87,11 +87,11 @@ impl DenialCollector {
         let mut full = BTreeSet::new();
         let is_filtered = |entry: &&Entry| {
             let is_known = entry.state == MemberState::Ready && entry.app != Entry::unidentified_app();
-            is_known && journal.host.rules.mode(entry.network) != RuleMode::Off
+            is_known && journal.region.rules.mode(entry.network) != RuleMode::Off
         };
         for entry in Vec::from_iter(journal.durable().filter(is_filtered)) {
             let total: &mut u64 =
-                totals.entry(labels(entry, journal.host.rules.mode(entry.network))).or_default();
+                totals.entry(labels(entry, journal.region.rules.mode(entry.network))).or_default();
             if only.is_none_or(|network| network == entry.network) {
                 let packets = kernel.take_denied(entry.member.as_str(), &entry.netns).await;
                 full.extend(DeniedPackets::fill_a_filter(&packets).then_some(entry.network));

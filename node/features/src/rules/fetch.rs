@@ -72,7 +72,7 @@ pub(super) fn start(handle: &Handle, registry: &mut Registry, trust: TrustStore,
 }
 
 fn book(handle: &Handle) -> Rulebook {
-    handle.state.borrow().journal.host.rules.clone()
+    handle.state.borrow().journal.region.rules.clone()
 }
 
 fn page(book: &Rulebook, networks: &[NetworkId]) -> Vec<Vec<Signed>> {
@@ -99,7 +99,7 @@ fn sources<'s>(state: &'s AgentState, sync: &mut RuleSync) -> BTreeMap<u64, Vec<
     sync.outcomes.retain(|digest, outcome| {
         sources.get(digest).is_some_and(|hosts| *outcome == FetchOutcome::Merged || !hosts.is_empty())
     });
-    sync.outcomes.extend(state.journal.host.rules.digest().map(|own| (own, FetchOutcome::Merged)));
+    sync.outcomes.extend(state.journal.region.rules.digest().map(|own| (own, FetchOutcome::Merged)));
     sources.retain(|digest, hosts| {
         sync.outcomes.get(digest) != Some(&FetchOutcome::Merged) && !hosts.is_empty()
     });
@@ -138,7 +138,7 @@ impl Fetcher {
                 fetching.push(async move { (fetcher.fetch(&host, digest).await, digest, host, now) });
             }
             if !sync.has_caught_up && view.complete && !view.seeds_unreachable {
-                let standing = sync.standing(view, &state.journal.host.rules, &state.here.host, now);
+                let standing = sync.standing(view, &state.journal.region.rules, &state.here.host, now);
                 sync.has_caught_up = !matches!(standing, RuleStanding::Missing { .. });
             }
             if sync != state.rules {

@@ -24,7 +24,7 @@ pub(super) fn all(
     (now, now_ms): (Instant, u64),
 ) -> Vec<Finding> {
     let (book, mut findings) =
-        (&state.journal.host.rules, Vec::from_iter(lacking(state.rule_standing(now), &state.here.host)));
+        (&state.journal.region.rules, Vec::from_iter(lacking(state.rule_standing(now), &state.here.host)));
     for (network, host) in state.rules.unverified().iter().take(NAMED_MAX) {
         let network = ledger.networks.written(*network);
         let what = format!("host {host} has rules for {network} that no issuer has signed");
@@ -162,7 +162,7 @@ fn renamed_apps(state: &AgentState, policy: &Policy, now_ms: u64) -> Vec<Finding
 fn not_enforced(state: &AgentState) -> Vec<Finding> {
     let own: BTreeSet<NetworkId> = state.journal.live().map(|entry| entry.network).collect();
     let mut findings = Vec::new();
-    for policy in state.journal.host.rules.policies().filter(|policy| policy.mode() == RuleMode::Enforce) {
+    for policy in state.journal.region.rules.policies().filter(|policy| policy.mode() == RuleMode::Enforce) {
         let (network, is_own) = (policy.written(), own.contains(&policy.network));
         let open = |containers: &str, fix| {
             let what = format!("{containers} accept all traffic in {network}, although it enforces rules");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use node_runtimes::disconnections;
 use node_state::config::{Config, DEFAULT_PATH};
 use node_state::error::Error;
-use node_state::host::model::HostItems;
+use node_state::host::model::ItemFile;
 
 use super::{Backup, reading};
 use crate::setup::files::InstalledFiles;
@@ -126,7 +126,7 @@ fn own_files(config: &Config) -> Vec<PathBuf> {
 fn is_state_name(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     STATE_NAMES.contains(&&*name)
-        || HostItems::default().fields().iter().any(|(item, _)| item.name == name)
+        || ItemFile::all().iter().any(|file| file.name == name)
         || STATE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || STATE_ENDINGS.iter().any(|ending| file.extension().is_some_and(|own| own == *ending))
 }

@@ -16,7 +16,7 @@ use node_features::certificates::{CA_KEY, NEXT_CA_KEY};
 use node_features::region::address;
 use node_state::config::DEFAULT_PATH;
 use node_state::error::Error;
-use node_state::host::model::HostItems;
+use node_state::host::model::{HostItems, RegionItems};
 use node_state::text::duration;
 
 use super::{Backup, BackupManifest, CA, CERTIFICATE, CONFIGURATION, HOST_KEY, MANIFEST, archive, in_state};
@@ -115,7 +115,8 @@ impl Backup {
     pub(super) fn items(&self) -> Result<HostItems, Error> {
         let mut items =
             HostItems { draining: self.files.contains_key(&in_state("draining")), ..HostItems::default() };
-        for (file, field) in items.fields() {
+        let mut region = RegionItems::default();
+        for (file, field) in items.fields().into_iter().chain(region.fields()) {
             if let Some(bytes) = self.files.get(&in_state(file.name)) {
                 field.decode(bytes).map_err(|_| damaged(format!("{} cannot be read", file.name)))?;
             }

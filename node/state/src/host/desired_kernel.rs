@@ -188,7 +188,7 @@ impl DesiredKernel {
             Some(peers) => self.balancing.update(peers, ledger.networks.balances(id)),
             None => self.balancing.remove(id),
         }
-        match peers.zip(journal.host.rules.in_effect(id)) {
+        match peers.zip(journal.region.rules.in_effect(id)) {
             Some((peers, policy)) => self.filtering.entry(id).or_default().update(&peers, policy, own),
             None => _ = self.filtering.remove(&id),
         }
@@ -200,7 +200,7 @@ impl DesiredKernel {
             balancer: self.balancing.balancer(id),
             filters: self.filtering.get(&id).map(Filtering::by_member).unwrap_or_default(),
             // Rules that never had a mode replace lost ones, and must not remove their filters.
-            rules_version: (sources.journal.host.rules.policy(id))
+            rules_version: (sources.journal.region.rules.policy(id))
                 .filter(|policy| policy.mode_since_ms() > 0)
                 .map_or(0, |policy| policy.version()),
             awaits_rules: sources.awaits_rules,

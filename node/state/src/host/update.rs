@@ -306,7 +306,7 @@ impl HostState {
             removed_networks: journal.removed_networks().collect(),
             removed_hosts: journal.host.removed_hosts.clone(),
             removals: Some(journal.removal_changes()),
-            rules: journal.host.rules.digest(),
+            rules: journal.region.rules.digest(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }
         .if_fitting(|record| record.tcp_port = relay.tcp_port)

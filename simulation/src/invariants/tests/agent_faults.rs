@@ -211,7 +211,7 @@ pub async fn the_mtu_of_a_limited_host(mut cluster: Cluster) -> anyhow::Result<(
 pub async fn rules_that_miss_a_host(mut cluster: Cluster) -> anyhow::Result<()> {
     let before = cluster.hosts[1].agent_state().unwrap().journal;
     use_tables(&mut cluster).await;
-    cluster.falsify(1, |state| Arc::make_mut(&mut state.journal).host = before.host.clone()).await;
+    cluster.falsify(1, |state| Arc::make_mut(&mut state.journal).region = before.region.clone()).await;
     let host = &cluster.hosts[1];
     let (_, rules) = host.agent_state().unwrap().journal.diff(&host.store.items());
     for item in rules {

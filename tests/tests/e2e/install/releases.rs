@@ -97,7 +97,7 @@ fn assert_whole(file: &Path, read: Value) {
 fn assert_rules_and_history(state: &Path, stored: &StoredState, region: &Path) {
     let (host, network) = (&stored.host, tests::ids::PN2.parse().unwrap());
     for (file, read) in [
-        ("rules.json", serde_json::json!(host.rules)),
+        ("rules.json", serde_json::json!(stored.region.rules)),
         ("denials.json", serde_json::json!(host.denials)),
         ("paths.json", serde_json::json!(host.paths)),
         ("former-addresses.json", serde_json::json!(host.former_addresses)),
@@ -112,7 +112,7 @@ fn assert_rules_and_history(state: &Path, stored: &StoredState, region: &Path) {
     // `assert_whole` does not look into signed texts, gossip records, or the keys of maps.
     let [ca, cert, key] = ["ca.pem", "b.pem", "b.key"].map(|file| region.join(file));
     let trust = Identity::load(&ca, &cert, &key).unwrap().trust.current();
-    let policy = Rulebook::verify(host.rules.statements(network).next().unwrap(), &trust).unwrap();
+    let policy = Rulebook::verify(stored.region.rules.statements(network).next().unwrap(), &trust).unwrap();
     let to_port = |port: u16| format!("web.{0} web.{0}:{port}", tests::ids::AP).try_into().unwrap();
     assert_eq!(policy.mode(), RuleMode::Enforce);
     assert!(policy.allows(&to_port(80)) && !policy.allows(&to_port(81)), "{policy:?}");
@@ -282,8 +282,8 @@ fn the_state_of_every_release_opens_whole() {
         if has_placements {
             assert_placements(&stored);
             // These two files came with the same release.
-            assert_whole(&state.join("rules-copy.json"), serde_json::json!(stored.host.rules_copy));
-            assert_whole(&state.join("enforced.json"), serde_json::json!(*stored.host.enforced));
+            assert_whole(&state.join("rules-copy.json"), serde_json::json!(stored.region.rules_copy));
+            assert_whole(&state.join("enforced.json"), serde_json::json!(*stored.region.enforced));
         }
         if has_limits {
             assert_limits(&stored, &region);

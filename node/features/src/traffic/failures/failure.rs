@@ -45,7 +45,7 @@ impl ConnectionEnd {
 
 /// Whether the network's rules stop this traffic.
 pub(super) fn is_denied(state: &AgentState, network: NetworkId, traffic: &AllowRule) -> bool {
-    let policy = state.journal.host.rules.in_effect(network);
+    let policy = state.journal.region.rules.in_effect(network);
     policy.is_some_and(|policy| policy.mode() == RuleMode::Enforce && !policy.allows(traffic))
 }
 

@@ -25,7 +25,7 @@ pub enum Item {
     Network(NetworkId, NetworkRecord),
     /// This host is draining. Unlike the other [`HostItems`], this has no content, and outlasts a change of region.
     Draining,
-    /// Any other field of [`HostItems`].
+    /// Any other field of [`HostItems`], or one of [`RegionItems`].
     Host(ItemFile, Arc<dyn HostItem>),
 }
 
@@ -35,10 +35,6 @@ pub struct HostItems {
     /// The hosts that were removed from the region through this host: the newest removed generation by node id. A
     /// removal applies to all earlier generations too.
     pub removed_hosts: BTreeMap<String, u64>,
-    /// The whole region's latest removals.
-    pub removals: Removals,
-    /// The hosts that have been silent for long. The view forgets them after a day.
-    pub absent: Arc<BTreeMap<HostId, AbsentHost>>,
     /// When an issuer was last heard, and whom this host goes on trusting without one.
     pub issuer_contact: IssuerContact,
     /// Those of the created networks that this host keeps for a creator that is gone.
@@ -55,20 +51,48 @@ pub struct HostItems {
     pub inventories: Inventories,
     /// What this host has found out about its paths.
     pub paths: LearnedPaths,
-    /// The rules of all networks.
-    pub rules: Rulebook,
-    /// The same again, so that one damaged file loses none.
-    pub rules_copy: Rulebook,
-    /// The networks that enforce, so that they stay closed if both files are lost.
-    pub enforced: Arc<BTreeMap<NetworkId, Enforcement>>,
     /// The traffic that this host's members have denied.
     pub denials: Denials,
     /// The forwards that were stored with `-d`, by id.
     pub forwards: Arc<BTreeMap<String, Forward>>,
     /// The laptops and phones that may connect.
     pub guest_book: Option<Arc<GuestBook>>,
+}
+
+/// This host's copy of what belongs to the whole region, and is in no host's records.
+#[derive(Debug, Default, Clone)]
+pub struct RegionItems {
+    /// The latest removals of hosts and networks.
+    pub removals: Removals,
+    /// The hosts that have been silent for long. The view forgets them after a day.
+    pub absent: Arc<BTreeMap<HostId, AbsentHost>>,
+    /// The rules of all networks.
+    pub rules: Rulebook,
+    /// The same again, so that one damaged file loses none.
+    pub rules_copy: Rulebook,
+    /// The networks that enforce, so that they stay closed if both files are lost.
+    pub enforced: Arc<BTreeMap<NetworkId, Enforcement>>,
     /// The access that this host and the others have given.
     pub access: Arc<AccessLists>,
+}
+
+impl RegionItems {
+    /// The fields, each with its file. Stores know them only through this list.
+    pub fn fields(&mut self) -> Vec<(ItemFile, &mut dyn HostItem)> {
+        vec![
+            (ItemFile::REMOVALS, &mut self.removals),
+            (ItemFile::ABSENT, &mut self.absent),
+            (ItemFile::RULES, &mut self.rules),
+            (ItemFile::RULES_COPY, &mut self.rules_copy),
+            (ItemFile::ENFORCED, &mut self.enforced),
+            (ItemFile::ACCESS, &mut self.access),
+        ]
+    }
+
+    /// The items to store. An empty field has none.
+    pub fn items(&self) -> Vec<Item> {
+        take_items(self.clone().fields())
+    }
 }
 
 impl HostItems {
@@ -76,8 +100,6 @@ impl HostItems {
     pub fn fields(&mut self) -> Vec<(ItemFile, &mut dyn HostItem)> {
         vec![
             (ItemFile::REMOVED_HOSTS, &mut self.removed_hosts),
-            (ItemFile::REMOVALS, &mut self.removals),
-            (ItemFile::ABSENT, &mut self.absent),
             (ItemFile::ISSUER_CONTACT, &mut self.issuer_contact),
             (ItemFile::INHERITED, &mut self.inherited),
             (ItemFile::REMOVED_ELSEWHERE, &mut self.removed_elsewhere),
@@ -85,13 +107,9 @@ impl HostItems {
             (ItemFile::FORMER_ADDRESSES, &mut self.former_addresses),
             (ItemFile::INVENTORIES, &mut self.inventories),
             (ItemFile::PATHS, &mut self.paths),
-            (ItemFile::RULES, &mut self.rules),
-            (ItemFile::RULES_COPY, &mut self.rules_copy),
-            (ItemFile::ENFORCED, &mut self.enforced),
             (ItemFile::DENIALS, &mut self.denials),
             (ItemFile::FORWARDS, &mut self.forwards),
             (ItemFile::GUESTS, &mut self.guest_book),
-            (ItemFile::ACCESS, &mut self.access),
         ]
     }
 
@@ -110,17 +128,16 @@ impl HostItems {
 
     /// The items to store. An empty field has none.
     pub fn items(&self) -> Vec<Item> {
-        let mut items = Vec::new();
+        let mut items = take_items(self.clone().fields());
         if self.draining {
             items.push(Item::Draining);
         }
-        for (file, field) in self.clone().fields() {
-            if let Some(content) = field.take() {
-                items.push(Item::Host(file, content));
-            }
-        }
         items
     }
+}
+
+fn take_items(fields: Vec<(ItemFile, &mut dyn HostItem)>) -> Vec<Item> {
+    fields.into_iter().filter_map(|(file, field)| Some(Item::Host(file, field.take()?))).collect()
 }
 
 /// Where a [`HostItem`] is stored, and what damage to it means.
@@ -135,19 +152,19 @@ pub struct ItemFile {
 impl ItemFile {
     /// For [`HostItems::removed_hosts`].
     pub const REMOVED_HOSTS: Self = Self { name: "removed-hosts.json", is_essential: true };
-    /// For [`HostItems::removals`].
+    /// For [`RegionItems::removals`].
     pub const REMOVALS: Self = Self { name: "removals.json", is_essential: false };
-    /// For [`HostItems::absent`].
+    /// For [`RegionItems::absent`].
     pub const ABSENT: Self = Self { name: "absent-hosts.json", is_essential: false };
     /// For [`HostItems::issuer_contact`].
     pub const ISSUER_CONTACT: Self = Self { name: "issuer-contact.json", is_essential: false };
     /// For [`HostItems::invitations`].
     pub const INVITATIONS: Self = Self { name: "invitations.json", is_essential: true };
-    /// For [`HostItems::rules`].
+    /// For [`RegionItems::rules`].
     pub const RULES: Self = Self { name: "rules.json", is_essential: true };
-    /// For [`HostItems::rules_copy`].
+    /// For [`RegionItems::rules_copy`].
     pub const RULES_COPY: Self = Self { name: "rules-copy.json", is_essential: true };
-    /// For [`HostItems::enforced`].
+    /// For [`RegionItems::enforced`].
     pub const ENFORCED: Self = Self { name: "enforced.json", is_essential: true };
     /// The files that every job or request may change. Nothing waits for them, so they are written within a budget.
     pub const BUSY: [Self; 2] = [Self::FORMER_ADDRESSES, Self::DENIALS];
@@ -159,7 +176,7 @@ impl ItemFile {
     pub const FORWARDS: Self = Self { name: "forwards.json", is_essential: true };
     /// For [`HostItems::guest_book`].
     pub const GUESTS: Self = Self { name: "guests.json", is_essential: true };
-    /// For [`HostItems::access`].
+    /// For [`RegionItems::access`].
     pub const ACCESS: Self = Self { name: "access.json", is_essential: false };
     const INHERITED: Self = Self { name: "inherited.json", is_essential: false };
     const REMOVED_ELSEWHERE: Self = Self { name: "removed-elsewhere.json", is_essential: false };
@@ -167,9 +184,16 @@ impl ItemFile {
     /// For [`HostItems::paths`].
     pub const PATHS: Self = Self { name: "paths.json", is_essential: false };
     const DENIALS: Self = Self { name: "denials.json", is_essential: false };
+
+    /// The files of all fields.
+    pub fn all() -> Vec<ItemFile> {
+        let mut host = HostItems::default();
+        let mut region = RegionItems::default();
+        host.fields().into_iter().chain(region.fields()).map(|(file, _)| file).collect()
+    }
 }
 
-/// A field of [`HostItems`] that is stored as JSON. A missing file means the default value.
+/// A field of [`HostItems`] or [`RegionItems`] that is stored as JSON. A missing file means the default value.
 pub trait HostItem: Any + fmt::Debug + Send + Sync {
     /// The content of its file.
     fn encode(&self) -> serde_json::Result<Vec<u8>>;

@@ -15,7 +15,7 @@ use gossip::record::{
 use netplumb::state::PrivateKey;
 use tokio::time::Instant;
 
-use super::{Entry, HostItems, Item, ItemId, Removals, RuntimeEndpoint};
+use super::{Entry, HostItems, Item, ItemId, RegionItems, Removals, RuntimeEndpoint};
 
 /// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
 #[derive(Debug, Default, Clone)]
@@ -39,6 +39,8 @@ pub struct Journal {
     pub has_compared_access: bool,
     /// What the journal holds besides members and networks.
     pub host: HostItems,
+    /// Its copy of what belongs to the whole region.
+    pub region: RegionItems,
     /// Networks that changed as a whole since [`take_changed`](Self::take_changed).
     changed: BTreeSet<NetworkId>,
     /// The [`place`]s at which an entry changed since then.
@@ -347,7 +349,7 @@ impl Journal {
     /// The region's removals, for a change that other hosts have to fetch.
     pub fn announce_removals(&mut self) -> &mut Removals {
         self.removal_changes = self.removal_changes.checked_add(1).unwrap_or(1);
-        &mut self.host.removals
+        &mut self.region.removals
     }
 
     /// A number that changes with each call of [`announce_removals`](Self::announce_removals); 0 before the first.
@@ -394,7 +396,7 @@ impl Journal {
         let members = self.all().filter(|e| e.endpoint != Some(RuntimeEndpoint::Reserved));
         let members = members.filter(|e| !is_stored(e)).map(|e| Item::Member(Box::new(e.clone())));
         let networks = self.created.iter().map(|(network, record)| Item::Network(*network, record.clone()));
-        let of_host = self.host.items();
+        let of_host = [self.host.items(), self.region.items()].concat();
         let host_ids: Vec<ItemId> = of_host.iter().map(Item::id).collect();
         let others = networks.chain(of_host).filter(|item| stored.get(&item.id()) != Some(item));
         let exists = |id: &&ItemId| match id {

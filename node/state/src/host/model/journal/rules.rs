@@ -13,8 +13,8 @@ impl Journal {
     /// Restores each of the items from the others. `is_list_damaged` is about the networks that enforce: if the rules
     /// are gone too, that could be any network.
     pub fn restore_rules(&mut self, trust: &Trust, is_list_damaged: bool) {
-        let mut enforced = std::mem::take(&mut self.host.enforced);
-        if is_list_damaged && self.host.rules.digest().or(self.host.rules_copy.digest()).is_none() {
+        let mut enforced = std::mem::take(&mut self.region.enforced);
+        if is_list_damaged && self.region.rules.digest().or(self.region.rules_copy.digest()).is_none() {
             let networks = self.network_records().into_iter();
             enforced = Arc::new(
                 networks
@@ -22,23 +22,23 @@ impl Journal {
                     .collect(),
             );
         }
-        self.host.rules.restore(&self.host.rules_copy, &enforced, trust);
-        self.copy_rules(self.host.rules.policies().map(|policy| policy.network).collect());
+        self.region.rules.restore(&self.region.rules_copy, &enforced, trust);
+        self.copy_rules(self.region.rules.policies().map(|policy| policy.network).collect());
     }
 
     /// Adds a verified statement with a network's rules.
     pub fn add_rules(&mut self, signed: Signed, policy: Policy, trust: &Trust) {
         let network = policy.network;
-        self.host.rules.add(signed, policy, trust);
+        self.region.rules.add(signed, policy, trust);
         self.changed.insert(network);
         self.copy_rules(vec![network]);
     }
 
     fn copy_rules(&mut self, changed: Vec<NetworkId>) {
-        self.host.rules_copy = self.host.rules.clone();
+        self.region.rules_copy = self.region.rules.clone();
         for network in changed {
-            let enforced = Arc::make_mut(&mut self.host.enforced);
-            match self.host.rules.policy(network).and_then(|policy| policy.enforcement()) {
+            let enforced = Arc::make_mut(&mut self.region.enforced);
+            match self.region.rules.policy(network).and_then(|policy| policy.enforcement()) {
                 Some(enforcement) => enforced.insert(network, enforcement),
                 None => enforced.remove(&network),
             };
