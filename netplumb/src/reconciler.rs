@@ -47,7 +47,7 @@ pub struct Reconciler<K> {
 #[derive(Debug)]
 struct Settled {
     network: Option<Arc<Network>>,
-    owned_members: BTreeMap<String, OwnedMember>,
+    owned_members: Arc<BTreeMap<String, OwnedMember>>,
     prune: Prune,
 }
 
@@ -82,7 +82,9 @@ impl<K: Kernel> Reconciler<K> {
     pub async fn reconcile(&mut self, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Report {
         let mut report = Report::default();
         let mut owned = self.observe_unknown(owned, &mut report).await;
-        owned.networks.retain(|name, owned_members| !self.is_settled(name, owned_members, desired, prune));
+        let networks = owned.networks.into_iter();
+        owned.networks =
+            networks.filter(|(name, members)| !self.is_settled(name, members, desired, prune)).collect();
         self.forget_newly_initiated(desired, &owned);
         let plan = diff_since(&self.baselines, &self.known, desired, &owned, prune);
         let planned = Vec::from_iter(owned.networks.keys().cloned());
@@ -145,7 +147,7 @@ impl<K: Kernel> Reconciler<K> {
             (Some(was), Some(is)) => Arc::ptr_eq(was, is),
             (was, is) => was.is_none() && is.is_none(),
         };
-        same && settled.prune == prune && settled.owned_members == *owned_members
+        same && settled.prune == prune && *settled.owned_members == *owned_members
     }
 
     /// Remembers networks without planned ops as settled.
@@ -267,7 +269,7 @@ impl<K: Kernel> Reconciler<K> {
             return report.unobserved.push((name.to_owned(), error));
         }
         self.settled.remove(name);
-        let owned = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), alone)]) };
+        let owned = OwnedObjects::of_network(name, alone);
         self.apply(diff(&self.known, desired, &owned, prune), report).await;
     }
 
@@ -279,7 +281,9 @@ impl<K: Kernel> Reconciler<K> {
         (desired, owned, prune): (&Desired, &OwnedObjects, Prune),
         report: &mut Report,
     ) {
-        let Some(mut owned_members) = owned.networks.get(name).cloned() else { return };
+        let Some(mut owned_members) = owned.networks.get(name).map(|members| (**members).clone()) else {
+            return;
+        };
         let complete = self.known.networks.contains_key(name);
         // New members are left to the next reconciliation.
         owned_members.retain(|id, owned_member| !complete || self.knows(name, id, owned_member));
@@ -292,7 +296,7 @@ impl<K: Kernel> Reconciler<K> {
             Err(error) => return report.unobserved.push((name.to_owned(), error)),
         };
         observed.members.extend(seen);
-        let network = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), owned_members)]) };
+        let network = OwnedObjects::of_network(name, owned_members);
         if complete && self.is_unchanged(name, &observed) {
             return;
         }
@@ -334,7 +338,7 @@ impl<K: Kernel> Reconciler<K> {
         name: &str,
         owned_members: BTreeMap<String, OwnedMember>,
     ) -> Result<ObservedNetwork, Error> {
-        let part = OwnedObjects { networks: BTreeMap::from([(name.to_owned(), owned_members.clone())]) };
+        let part = OwnedObjects::of_network(name, owned_members.clone());
         let observed = self.kernel.observe(&part).await;
         let mut observed = observed.inspect_err(|_| _ = self.known.networks.remove(name))?;
         self.owned_members.entry(name.to_owned()).or_default().extend(owned_members);

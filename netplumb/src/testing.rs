@@ -317,7 +317,7 @@ impl Kernel for MemoryKernel {
                 fabric: network.and_then(|network| network.fabric.clone()),
                 members: BTreeMap::new(),
             };
-            for (id, owned_member) in owned_members {
+            for (id, owned_member) in owned_members.iter() {
                 observed_network.members.insert(id.clone(), host.member(name, id, &owned_member.interface));
             }
             observed.networks.insert(name.clone(), observed_network);

@@ -300,8 +300,9 @@ impl Kernel for NetlinkKernel {
             host.start_watches();
             host.watch.follow(&host.locations(&owned), &host.underlay);
             if let Some(watch) = host.bypass_watch.get() {
-                let members =
-                    BTreeSet::from_iter(owned.networks.values().flat_map(BTreeMap::keys).map(String::as_str));
+                let members = BTreeSet::from_iter(
+                    owned.networks.values().flat_map(|members| members.keys()).map(String::as_str),
+                );
                 watch.retain(|member| members.contains(member));
             }
             Ok(())

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use blake2::{Blake2s256, Digest};
+use imbl::OrdMap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
@@ -40,19 +41,33 @@ pub fn wg_mtu(fabric: u32) -> u32 {
 }
 
 /// The kernel state that this host should have.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Desired {
-    /// Networks with members on this host, by name (`pn-<uuid>`). A network that did not change keeps its
-    /// [`Arc`], so that it need not be compared.
-    pub networks: BTreeMap<String, Arc<Network>>,
+    /// Networks with members on this host, by name (`pn-<uuid>`). Derive each map from the last one, and keep the
+    /// [`Arc`] of a network that did not change: the difference between the two then costs only what has changed.
+    pub networks: OrdMap<String, Arc<Network>>,
+}
+
+impl Desired {
+    /// A state with only this network.
+    pub fn of_network(name: &str, network: Arc<Network>) -> Desired {
+        Desired { networks: OrdMap::unit(name.to_owned(), network) }
+    }
 }
 
 /// Kernel objects that belong to this agent, according to its journal. A superset of [`Desired`]. Nothing
 /// else is ever read or changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnedObjects {
-    /// Members by network and member id.
-    pub networks: BTreeMap<String, BTreeMap<String, OwnedMember>>,
+    /// Members by network and member id. Shares what did not change, as [`Desired::networks`] does.
+    pub networks: OrdMap<String, Arc<BTreeMap<String, OwnedMember>>>,
+}
+
+impl OwnedObjects {
+    /// The objects of one network and of these members.
+    pub fn of_network(name: &str, members: BTreeMap<String, OwnedMember>) -> OwnedObjects {
+        OwnedObjects { networks: OrdMap::unit(name.to_owned(), Arc::new(members)) }
+    }
 }
 
 /// Where to find a member's objects in its container. While the member is in the desired state, the namespace and
@@ -67,7 +82,7 @@ pub struct OwnedMember {
 }
 
 /// A private network with members on this host.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     /// The network's namespace `net-<pn>`, with bridge and VXLAN device.
     pub fabric: Fabric,
@@ -97,7 +112,7 @@ pub(crate) fn is_peer(member: &Member, key: &PublicKey, peer: &Peer) -> bool {
 }
 
 /// The bridge `br0`, the VXLAN device `vxlan0` and its FDB entries, in the network's namespace.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fabric {
     /// Alias of `lo` in each of our namespaces, which identifies them: `warren <region> <host> <id>`.
     pub alias: String,
@@ -125,7 +140,7 @@ pub struct Vtep {
 
 /// A container attached to a network: its binding namespace `bind-<member>`, and its objects in the
 /// container's own namespace.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The container's namespace.
     pub netns: NetnsRef,
@@ -161,7 +176,7 @@ pub struct Member {
 }
 
 /// Another member of the same network.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// Address and port in the overlay.
     pub endpoint: SocketAddrV4,

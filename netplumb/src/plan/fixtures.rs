@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use proptest::prelude::*;
@@ -51,7 +52,7 @@ pub(crate) fn any_desired() -> impl Strategy<Value = Desired> {
     let vnis = Just([1_u32, 2, 3]).prop_shuffle();
     ([choice(), choice()], vnis).prop_map(|(choices, vnis)| {
         let networks = choices.into_iter().enumerate().filter_map(|(index, choice)| {
-            Some((NETWORKS[index].to_owned(), network(index as u8, vnis[index], &choice?).into()))
+            Some((NETWORKS[index].to_owned(), Arc::new(network(index as u8, vnis[index], &choice?))))
         });
         Desired { networks: networks.collect() }
     })
@@ -138,8 +139,9 @@ pub(crate) fn all_owned() -> OwnedObjects {
         interface: InterfaceRef { netns: netns(network, slot), ifname: "wg0".to_owned() },
         other_prefixes: BTreeSet::new(),
     };
-    let members =
-        |network| (0..MEMBERS).map(|slot| (member_id(network, slot), member(network, slot))).collect();
+    let members = |network| {
+        BTreeMap::from_iter((0..MEMBERS).map(|slot| (member_id(network, slot), member(network, slot))))
+    };
     OwnedObjects {
         networks: (0..).zip(NETWORKS).map(|(index, name)| (name.to_owned(), members(index))).collect(),
     }
@@ -261,9 +263,14 @@ pub(crate) fn two_members() -> Network {
 }
 
 pub(crate) fn one_network(network: Network) -> Desired {
-    Desired { networks: BTreeMap::from([(NETWORKS[0].to_owned(), network.into())]) }
+    Desired::of_network(NETWORKS[0], network.into())
 }
 
 pub(crate) fn first_container(kernel: &MemoryKernel) -> crate::model::observed::ObservedContainer {
     kernel.state().networks[NETWORKS[0]].members[&member_id(0, 0)].container.clone().unwrap()
+}
+
+/// The owned members of a network, for changing them.
+pub(crate) fn owned_members(owned: &mut OwnedObjects, network: usize) -> &mut BTreeMap<String, OwnedMember> {
+    Arc::make_mut(owned.networks.get_mut(NETWORKS[network]).unwrap())
 }

@@ -139,7 +139,7 @@ fn peers_and_entries_of_a_vanished_member_are_removed_from_all_others() {
                     fabric.local_fdb.remove(&mac);
                 }
             });
-            owned.networks.get_mut(NETWORKS[0]).unwrap().remove(&id);
+            owned_members(&mut owned, 0).remove(&id);
             let left = one_network(left);
             for round in 0..2 {
                 let plan = diff(&kernel.observe(&owned).await.unwrap(), &left, &owned, Prune::All);

@@ -17,7 +17,7 @@ proptest! {
             converge(&kernel, &foreign).await;
             let mut owned = all_owned();
             owned.networks.remove(NETWORKS[0]);
-            owned.networks.get_mut(NETWORKS[1]).unwrap().remove(&member_id(1, 0));
+            owned_members(&mut owned, 1).remove(&member_id(1, 0));
             let before = kernel.state();
             // Ignore the report: creating objects may fail, for example because a foreign network uses the VNI.
             let mut reconciler = Reconciler::new(kernel.clone());
@@ -63,13 +63,12 @@ fn a_member_whose_container_namespace_changed_is_observed_in_the_new_one() {
         let (kernel, before) = (kernel(), two_members());
         let mut reconciler = Reconciler::new(kernel.clone());
         let mut owned = all_owned();
-        owned.networks.get_mut(NETWORKS[0]).unwrap().retain(|id, _| *id == member_id(0, 0));
+        owned_members(&mut owned, 0).retain(|id, _| *id == member_id(0, 0));
         reconciler.reconcile(&one_network(before.clone()), &owned, Prune::All).await;
         let mut after = before;
         let moved = netns(0, 1);
         after.members.get_mut(&member_id(0, 0)).unwrap().netns = moved.clone();
-        owned.networks.get_mut(NETWORKS[0]).unwrap().get_mut(&member_id(0, 0)).unwrap().interface.netns =
-            moved;
+        owned_members(&mut owned, 0).get_mut(&member_id(0, 0)).unwrap().interface.netns = moved;
         let report = reconciler.reconcile(&one_network(after), &owned, Prune::All).await;
         assert!(report.is_clean() && report.applied() > 0, "{report:?}");
         assert!(first_container(&kernel).interface.is_some_and(|interface| interface.up));
@@ -173,11 +172,8 @@ fn in_a_large_network_an_audit_checks_all_tables_and_the_peers_of_one_member() {
         )
     }));
     let (kernel, desired, mut owned) = (kernel(), one_network(network), all_owned());
-    owned.networks.retain(|name, _| name == NETWORKS[0]);
-    owned
-        .networks
-        .values_mut()
-        .for_each(|members| members.retain(|id, _| [member_id(0, 0), member_id(0, 1)].contains(id)));
+    owned.networks.remove(NETWORKS[1]);
+    owned_members(&mut owned, 0).remove(&member_id(0, 2));
     let mut reconciler = Reconciler::new(kernel.clone());
     assert!(block_on(reconciler.reconcile(&desired, &owned, Prune::All)).is_clean());
     let mut repaired_after = |damage: fn(&mut crate::model::observed::ObservedContainer)| {

@@ -248,7 +248,7 @@ pub fn network(local: Ipv4Addr, identities: &[Identity], containers: &BTreeMap<S
 
 /// The desired state with a single network.
 pub fn desired(network: Network) -> Desired {
-    Desired { networks: BTreeMap::from([(NETWORK.to_owned(), Arc::new(network))]) }
+    Desired::of_network(NETWORK, Arc::new(network))
 }
 
 /// Lists every object in `desired` as owned.
@@ -258,7 +258,7 @@ pub fn owned_objects(desired: &Desired) -> OwnedObjects {
             interface: InterfaceRef { netns: member.netns.clone(), ifname: member.ifname.clone() },
             other_prefixes: BTreeSet::new(),
         };
-        network.members.iter().map(|(id, member)| (id.clone(), owned(member))).collect()
+        BTreeMap::from_iter(network.members.iter().map(|(id, member)| (id.clone(), owned(member))))
     };
     OwnedObjects {
         networks: desired.networks.iter().map(|(name, network)| (name.clone(), members(network))).collect(),

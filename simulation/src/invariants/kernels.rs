@@ -40,9 +40,10 @@ pub fn check_plan(host: &Host, state: &AgentState, ledger: &Ledger) -> anyhow::R
     let own = state.journal.durable();
     let mut desired = projection::desired(&state.view, ledger, &host.local_host(), own, is_recent);
     // The tables depend on the past, and have checks of their own.
-    for (name, network) in &mut desired.networks {
-        Arc::make_mut(network).tables =
-            state.desired.networks.get(name).map(|own| own.tables.clone()).unwrap_or_default();
+    for (name, own) in &state.desired.networks {
+        if let Some(network) = desired.networks.get_mut(name) {
+            Arc::make_mut(network).tables = own.tables.clone();
+        }
     }
     let owned = projection::owned_objects(state.journal.in_kernel());
     let observed =

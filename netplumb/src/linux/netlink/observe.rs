@@ -134,7 +134,7 @@ impl Host {
     pub(super) fn traffic(&self, owned: &OwnedObjects) -> Vec<Traffic> {
         let mut traffic = Vec::new();
         for (network, owned_members) in &owned.networks {
-            for (member, owned_member) in owned_members {
+            for (member, owned_member) in owned_members.iter() {
                 let exchanged = self.wireguard.traffic(member, &owned_member.interface).into_iter();
                 let (network, member) = (Arc::<str>::from(&**network), Arc::<str>::from(&**member));
                 traffic.extend(exchanged.map(|is| Traffic {
@@ -158,7 +158,7 @@ impl Host {
             let location =
                 |member: Option<&String>| Location { network: network.clone(), member: member.cloned() };
             locations.entry(directory.join(fabric_name(network)).into()).or_default().insert(location(None));
-            for (id, owned_member) in owned_members {
+            for (id, owned_member) in owned_members.iter() {
                 for path in [directory.join(binding_name(id)), owned_member.interface.netns.path.clone()] {
                     locations.entry(path.into()).or_default().insert(location(Some(id)));
                 }

@@ -176,7 +176,8 @@ pub fn owned_objects<'a>(journal: impl IntoIterator<Item = &'a Entry>) -> OwnedO
             interface: InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() },
             other_prefixes: others.flat_map(|other| prefixes(other)).collect(),
         };
-        owned.networks.entry(entry.network.to_string()).or_default().insert(entry.member.to_string(), member);
+        let members = owned.networks.entry(entry.network.to_string()).or_default();
+        Arc::make_mut(members).insert(entry.member.to_string(), member);
     }
     owned
 }

@@ -137,8 +137,9 @@ pub async fn a_link_that_does_not_return_after_a_restart(mut cluster: Cluster) -
 
 pub async fn a_link_to_the_wrong_host(mut cluster: Cluster) -> anyhow::Result<()> {
     let misdirect = |state: &mut AgentState| {
-        for network in Arc::make_mut(&mut state.desired).networks.values_mut() {
-            Arc::make_mut(network).fabric.linked.values_mut().for_each(|host| *host ^= 1);
+        for (name, mut network) in state.desired.networks.clone() {
+            Arc::make_mut(&mut network).fabric.linked.values_mut().for_each(|host| *host ^= 1);
+            Arc::make_mut(&mut state.desired).networks.insert(name, network);
         }
     };
     cluster.falsify(0, misdirect).await;

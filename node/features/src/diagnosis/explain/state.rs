@@ -1,7 +1,7 @@
 //! The state of the path from a host's member to another member, as seen by that host. Pure: combines the agent's state
 //! with the observed kernel state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ impl PathInputs {
     fn kernel(&self, observed: &Observed, traffic: &[Traffic]) -> KernelPath {
         let name = self.query.network.to_string();
         let Some(network) = &self.network else { return KernelPath::default() };
-        let desired = Desired { networks: BTreeMap::from([(name.clone(), network.clone())]) };
+        let desired = Desired::of_network(&name, network.clone());
         let plan = diff(observed, &desired, &self.owned, Prune::All);
         let Some(key) = self.key else { return KernelPath::default() };
         let mac = projection::mac(&self.query.other_host, &self.query.other);
