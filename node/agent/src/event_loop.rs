@@ -229,7 +229,7 @@ impl Publisher {
             None => (&none, local.own_host().map(|own| without_counter(&own.records.host))),
         };
         let records: BTreeMap<Key, Record> =
-            local.journal_records().map(|record| (record.key(), record)).collect();
+            local.journal_records().into_iter().map(|record| (record.key(), record)).collect();
         // Key order puts networks before their members, and deletions go last. Other hosts therefore never see a member
         // whose network has no record.
         let deleted = old.keys().filter(|k| !records.contains_key(k)).cloned().map(Change::Delete);

@@ -239,18 +239,18 @@ mod tests {
         let store = MemoryStore::default();
         let mut disk = Disk::new(&store);
         let Entry { member, .. } = entry(1, MemberState::Ready);
-        disk.change(|journal| journal.insert(entry(1, MemberState::Ready)));
+        disk.change(|journal| journal.members.insert(entry(1, MemberState::Ready)));
         disk.wait().await;
         store.slow_writes(Duration::from_secs(1));
         // A conflict changes the entry, and the container exits while that change is being written.
-        disk.change(|journal| _ = journal.change(&member, |e| e.counter = 7));
+        disk.change(|journal| _ = journal.members.change(&member, |e| e.counter = 7));
         tokio::time::sleep(Duration::from_millis(500)).await;
-        disk.change(|journal| journal.release(&member, 8, Instant::now()));
+        disk.change(|journal| journal.members.release(&member, 8, Instant::now()));
         assert_eq!((disk.wait().await.failed.len(), states(&store)), (0, vec![MemberState::Released]));
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(states(&store), [MemberState::Released], "no earlier write arrives later");
         disk.change(|journal| {
-            journal.mark_torn_down(&member);
+            journal.members.mark_torn_down(&member);
             journal.expire(Instant::now());
         });
         disk.wait().await;
@@ -282,21 +282,21 @@ mod tests {
     async fn on_a_full_disk_releases_are_saved_at_once_and_the_rest_when_space_is_free() {
         let store = MemoryStore::default();
         let mut disk = Disk::new(&store);
-        disk.change(|journal| journal.insert(entry(1, MemberState::Ready)));
+        disk.change(|journal| journal.members.insert(entry(1, MemberState::Ready)));
         disk.wait().await;
         store.set_full(true);
         let new = entry(2, MemberState::Joining);
         disk.change(|journal| {
-            journal.release(&entry(1, MemberState::Ready).member, 8, Instant::now());
-            journal.insert(new.clone());
+            journal.members.release(&entry(1, MemberState::Ready).member, 8, Instant::now());
+            journal.members.insert(new.clone());
         });
         let failed = disk.wait().await.failed.clone();
         assert_eq!(failed.into_keys().collect::<Vec<_>>(), [ItemId::Member(new.member.clone())]);
         assert_eq!(states(&store), [MemberState::Released]);
         // Releasing a member that was never written needs no disk space.
         let third = entry(3, MemberState::Joining);
-        disk.change(|journal| journal.insert(third.clone()));
-        disk.change(|journal| journal.release(&third.member, 9, Instant::now()));
+        disk.change(|journal| journal.members.insert(third.clone()));
+        disk.change(|journal| journal.members.release(&third.member, 9, Instant::now()));
         assert_eq!(disk.wait().await.failed.len(), 1);
         store.set_full(false);
         disk.status.wait_for(|status| status.failed.is_empty()).await.unwrap();

@@ -297,7 +297,7 @@ fn has_closed_port(status: &ForwardStatus) -> bool {
 }
 
 fn set_unhealthy(local: &mut HostState, member: &MemberId, is_unhealthy: bool) {
-    local.journal_mut().change(member, |entry| entry.discovery.unhealthy = is_unhealthy);
+    local.journal_mut().members.change(member, |entry| entry.discovery.unhealthy = is_unhealthy);
 }
 
 fn set_forward(local: &mut HostState, id: String, forward: Option<Forward>) {

@@ -17,7 +17,7 @@ use node_features::forwards::status::{end_all, remove_sockets};
 use node_features::region::restored;
 use node_state::config::{Config, DEFAULT_STATE_DIR, Tls};
 use node_state::error::Error;
-use node_state::host::model::ItemId;
+use node_state::host::model::{ItemId, Journal};
 use node_state::host::projection;
 
 use super::progress::Progress;
@@ -69,7 +69,8 @@ async fn reset(config: &Config, store: &DirStore, scope: ResetScope, log: &LogAr
     let report = reconciler
         .reconcile(&Desired::default(), &projection::owned_objects(&stored.entries), Prune::All)
         .await;
-    let failed = projection::DisplayNames::new(&stored.entries).errors(&report);
+    let journal = Journal::restore(stored.entries.clone(), Default::default(), tokio::time::Instant::now());
+    let failed = projection::DisplayNames::new(journal.members).errors(&report);
     anyhow::ensure!(failed.is_empty(), "cannot remove everything, try again: {}", failed.join("; "));
     netplumb::nft::underlay::track_again()
         .map_err(|error| anyhow::anyhow!("cannot remove the nftables table warren-notrack: {error}"))?;

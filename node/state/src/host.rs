@@ -9,8 +9,10 @@ mod desired_kernel;
 mod event;
 mod event_log;
 mod facts;
+mod host_wide;
 pub mod limit;
 pub mod model;
+mod own_records;
 pub mod policy;
 pub mod projection;
 mod tunnels;
@@ -38,10 +40,11 @@ use self::allocation::allocator::Allocator;
 use self::allocation::{MemberKey, Resources};
 use self::conflicts::Conflicts;
 use self::desired_kernel::DesiredKernel;
+use self::host_wide::HostWide;
 use self::model::{Entry, Journal};
+use self::own_records::OwnRecords;
 use self::policy::{RuleStanding, RuleSync};
 use self::projection::LocalHost;
-use self::update::OwnRecords;
 use crate::config::Relay;
 use crate::error::Error;
 use crate::metrics::Metrics;
@@ -84,6 +87,8 @@ pub struct HostState {
     tunnels: TunnelStates,
     is_engine_down: bool,
     own: OwnRecords,
+    /// None until the first update.
+    host_wide: Option<HostWide>,
     /// Whether an input has changed since the last update.
     is_outdated: bool,
 }
@@ -166,7 +171,7 @@ impl HostState {
             tunnels,
             view: Arc::default(),
             conflicts: Conflicts::default(),
-            desired: DesiredKernel::default(),
+            desired: DesiredKernel::new(),
             kernel: Arc::default(),
             rules: RuleSync::default(),
             reserved: Vec::new(),
@@ -175,6 +180,7 @@ impl HostState {
             metrics,
             is_engine_down: false,
             own: OwnRecords::default(),
+            host_wide: None,
             is_outdated: true,
         }
     }
@@ -227,7 +233,7 @@ impl HostState {
 
     /// Replaces the entry of a live member.
     pub fn change_entry(&mut self, entry: Entry) {
-        self.journal_mut().change(&entry.member, |e| *e = entry.clone());
+        self.journal_mut().members.change(&entry.member, |e| *e = entry.clone());
     }
 
     /// Takes a new view from gossip.
@@ -281,7 +287,6 @@ impl HostState {
     /// Publishes whether the engine fails to carry the containers' packets.
     pub fn set_engine_down(&mut self, is_down: bool) {
         self.is_engine_down = is_down;
-        self.own = OwnRecords::default();
         self.is_outdated = true;
     }
 
@@ -301,12 +306,8 @@ impl HostState {
             tracing::warn!("{change}");
             self.events.add(EventKind::HostChanged, change);
         }
-        let mtu = facts.mtu.filter(|_| !self.here.links.is_remote).unwrap_or(self.here.underlay_mtu);
-        if (mtu, facts.issues) != (self.here.underlay_mtu, self.facts.issues) {
-            self.here.underlay_mtu = mtu;
-            // The MTU and the issuer flag are part of this host's record, so invalidate the cached records.
-            self.own = OwnRecords::default();
-        }
+        self.here.underlay_mtu =
+            facts.mtu.filter(|_| !self.here.links.is_remote).unwrap_or(self.here.underlay_mtu);
         (self.facts, self.is_outdated) = (facts, true);
     }
 

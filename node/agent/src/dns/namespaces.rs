@@ -102,7 +102,7 @@ mod tests {
     async fn a_namespace_remembers_its_latest_apps() {
         let client = pod(1, "client--staging");
         let mut journal = Journal::default();
-        journal.insert(client.clone());
+        journal.members.insert(client.clone());
         let mut names = NamespaceNames::default();
         let store: Name = "store--staging".parse().unwrap();
 

@@ -128,8 +128,8 @@ mod tests {
         let entries = [1, 2].map(|n| entry(n, MemberState::Ready));
         let mut journal = Journal::default();
         for entry in &entries {
-            journal.insert(entry.clone());
-            journal.mark_durable(&entry.member);
+            journal.members.insert(entry.clone());
+            journal.members.mark_durable(&entry.member);
         }
         let with = |peer: u8, handshake: Option<u64>, received, sent| Traffic {
             network: pn().to_string().into(),

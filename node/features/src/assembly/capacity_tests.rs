@@ -29,7 +29,7 @@ async fn released_members_make_way_on_a_full_host() {
         for _ in 0..MEMBERS_MAX {
             let network = NetworkId::random();
             let claim = new_record(network);
-            local.journal_mut().insert(Entry {
+            local.journal_mut().members.insert(Entry {
                 member: MemberId::random(),
                 network,
                 claim,
@@ -47,7 +47,7 @@ async fn released_members_make_way_on_a_full_host() {
     let released = agent.handle.change(|local| {
         let until = local.now + Duration::from_secs(3600);
         for entry in local.journal.clone().live() {
-            local.journal_mut().release(&entry.member, 2, until);
+            local.journal_mut().members.release(&entry.member, 2, until);
         }
     });
     released.await.unwrap();

@@ -164,7 +164,11 @@ async fn on_a_full_disk_an_agent_joins_and_its_dead_containers_end() {
     let refusal = again.members.clone().attach(call(&kernel, private, "new")).await.unwrap_err();
     assert!(refusal.message.contains("journal cannot be written"), "{refusal}");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(again.handle.state.borrow().journal.to_tear_down(), [], "teardown does not wait for an audit");
+    assert_eq!(
+        again.handle.state.borrow().journal.to_tear_down().count(),
+        0,
+        "teardown does not wait for an audit"
+    );
     store.set_full(false);
     again.members.clone().attach(call(&kernel, private, "newer")).await.unwrap();
 }

@@ -16,7 +16,7 @@ pub(super) fn check(journal: &Journal) -> Result<Option<String>, Error> {
         return Err(Error::conflict(what).hint("detach some, or use another host"));
     }
 
-    let is_busy = journal.live().count() + journal.to_tear_down().len() >= MEMBERS_MAX;
+    let is_busy = journal.live().count() + journal.to_tear_down().count() >= MEMBERS_MAX;
     Ok(is_busy.then(|| "this host is full until its detached members are removed from the kernel".to_owned()))
 }
 
@@ -28,7 +28,7 @@ pub(super) fn insert(local: &mut HostState, entry: Entry) {
     {
         tracing::debug!(container = entry.container, "ended a cool-down early, because this host is full");
     }
-    local.journal_mut().insert(entry);
+    local.journal_mut().members.insert(entry);
 }
 
 pub(super) fn finding(journal: &Journal, here: &HostId) -> Option<Finding> {

@@ -289,7 +289,7 @@ mod tests {
         let entry = Entry { endpoint, key_since_ms: 0, ..entry(1, MemberState::Joining) };
         let (mut journal, mut status) = (Journal::default(), KernelStatus::default());
         let member = entry.member.clone();
-        journal.insert(entry);
+        journal.members.insert(entry);
         assert_eq!(stuck_members(&journal, &status, 1_000), []);
         assert!(stuck_members(&journal, &status, 21_000)[0].what.contains("is running, but has not joined"));
         status.failed.insert(member.clone(), Error::failed("rules refused").hint("load nft_nat"));
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(stuck_members(&journal, &status, 1_000)[0].code, "attach-stuck");
 
         status.failed.clear();
-        journal.change(&member, |entry| entry.state = MemberState::Ready);
+        journal.members.change(&member, |entry| entry.state = MemberState::Ready);
         assert_eq!(stuck_members(&journal, &status, 21_000), []);
     }
 

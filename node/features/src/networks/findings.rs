@@ -30,8 +30,7 @@ pub(super) fn all(state: &AgentState, ledger: &Ledger) -> Vec<Finding> {
 
 /// Containers in two networks whose subnets have overlapped since a partition healed.
 fn overlapping_networks(state: &AgentState) -> Vec<Finding> {
-    let eclipsed = state.journal.shadowed();
-    let pairs = eclipsed.iter().filter_map(|(member, by)| {
+    let pairs = state.journal.shadowed().filter_map(|(member, by)| {
         let (entry, by) = (state.journal.get(member)?, state.journal.get(by)?);
         let (network, other) = (entry.network(), by.network());
         let what = format!(

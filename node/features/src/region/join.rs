@@ -125,7 +125,7 @@ impl<K: Kernel, S: Store + Clone, W: Wire + Clone> Joiner<K, S, W> {
         }
         handle.change(yield_taken_addresses).await?;
         let first = |local: &mut HostState| {
-            local.journal_records().chain([Record::Host(local.host_record())]).collect()
+            local.journal_records().into_iter().chain([Record::Host(local.host_record())]).collect()
         };
         let (records, store): (Vec<Record>, _) = (handle.change(first).await?, self.store.clone());
         Ok(attempt.join(records, move |generation| store_generation(&store, generation)).await?)

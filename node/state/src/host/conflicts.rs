@@ -82,7 +82,7 @@ impl HostState {
             self.change_entry(Entry { claim, ..entry });
         }
         for (member, claim) in &released {
-            self.journal_mut().set_claim(member, claim.clone());
+            self.journal_mut().members.set_claim(member, claim.clone());
         }
         !(changes.is_empty() && released.is_empty())
     }

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::host::allocation::{ChangedMembers, ChangedNetworks, Ledger, MemberKey};
 use crate::host::model::{Entry, Journal};
 use crate::host::projection::{
-    self, Balancing, DisplayNames, Filtering, Inputs, LocalHost, NetworkUpdate, PeerRecords,
+    self, Balancing, DisplayNames, Filtering, Inputs, LocalHost, NetworkUpdate, Ownership, PeerRecords,
     ProjectedNetwork, StableZones,
 };
 
@@ -81,13 +81,13 @@ pub struct KernelStatus {
 }
 
 /// The desired state of the kernel.
-#[derive(Default)]
 pub struct DesiredKernel {
     pub state: Desired,
     /// MTU of bridges, VXLAN devices and veths in bytes; 0 until the first view.
     pub mtu: u32,
     /// What the reconciler was given last.
     pub target: Target,
+    owned: Ownership,
     /// Networks with ambiguous MACs: they cannot be updated member by member.
     ambiguous: BTreeSet<NetworkId>,
     /// Members that recently appeared on other hosts.
@@ -102,8 +102,6 @@ pub struct Sources<'a> {
     pub ledger: &'a Ledger,
     pub here: &'a LocalHost,
     pub journal: &'a Journal,
-    /// The kernel objects that belong to this host's members.
-    pub owned: &'a Arc<OwnedObjects>,
     pub prune: Prune,
     pub now: Instant,
     /// Whether members must get no new peers.
@@ -111,6 +109,20 @@ pub struct Sources<'a> {
 }
 
 impl DesiredKernel {
+    pub(super) fn new() -> DesiredKernel {
+        let balancing = Balancing::default();
+        DesiredKernel {
+            state: Desired::default(),
+            mtu: 0,
+            target: Target { stable: balancing.zones().clone(), ..Target::default() },
+            owned: Ownership::default(),
+            ambiguous: BTreeSet::new(),
+            recent: BTreeMap::new(),
+            balancing,
+            filtering: BTreeMap::new(),
+        }
+    }
+
     /// Whether the MTU of `wgN` allows IPv6.
     pub(crate) fn allows_ipv6(&self) -> bool {
         netplumb::state::wg_mtu(self.mtu) >= netplumb::state::IPV6_MTU_MIN
@@ -131,44 +143,38 @@ impl DesiredKernel {
 
     /// Projects the changed networks, and gives the reconciler a new revision if anything differs.
     pub fn update(&mut self, sources: &Sources<'_>, changed: &ChangedNetworks) {
-        let has_turned =
-            self.state.networks.values().any(|network| network.tables.awaits_rules != sources.awaits_rules);
-        let changed = if has_turned { &ChangedNetworks::all() } else { changed };
-        let mut own: BTreeMap<NetworkId, Vec<&Entry>> = BTreeMap::new();
-        for entry in sources.journal.active().filter(|entry| changed.get(&entry.network).is_some()) {
-            own.entry(entry.network).or_default().push(entry);
+        let mut differs = self.owned.update(&sources.journal.members);
+
+        let mut projected = BTreeSet::new();
+        for network in changed.of_host(sources.journal) {
+            let active = sources.journal.in_network(network).filter(|member| member.is_active());
+            let own = Vec::from_iter(active.map(|member| &member.entry));
+            let is_known = self.state.networks.contains_key(&network.to_string());
+            if own.is_empty() && !is_known {
+                continue;
+            }
+
+            let can_update = is_known && !self.ambiguous.contains(&network);
+            let changed = changed.get(&network).filter(|_| can_update).unwrap_or(&ChangedMembers::All);
+            differs |= self.project(sources, network, &own, changed);
+            self.update_tables(sources, network, &own, changed);
+            projected.insert(network);
         }
-        let known = self.state.networks.keys().filter_map(|network| network.parse().ok());
-        let affected: BTreeSet<NetworkId> =
-            own.keys().copied().chain(known).filter(|network| changed.get(network).is_some()).collect();
-        if affected.is_empty() && self.target.prune == sources.prune && !self.balancing.is_outdated() {
-            return;
-        }
-        let mut differs = false;
-        for network in affected.iter().copied() {
-            let own = own.get(&network).map_or(&[][..], Vec::as_slice);
-            let is_known =
-                self.state.networks.contains_key(&network.to_string()) && !self.ambiguous.contains(&network);
-            let changed = changed.get(&network).filter(|_| is_known).unwrap_or(&ChangedMembers::All);
-            differs |= self.project(sources, network, own, changed);
-            self.update_tables(sources, network, own, changed);
-        }
-        for network in &self.balancing.settle(sources.now) | &affected {
+        for network in &self.balancing.settle(sources.now) | &projected {
             differs |= self.set_tables(sources, network);
         }
-        let (last, stable) = (&self.target, self.balancing.zones().clone());
-        differs |= !Arc::ptr_eq(&last.stable, &stable);
-        if last.revision > 0 && !differs && last.owned == *sources.owned && last.prune == sources.prune {
-            return;
+
+        differs |= !Arc::ptr_eq(&self.target.stable, self.balancing.zones());
+        if differs || self.target.prune != sources.prune {
+            self.target = Target {
+                revision: self.target.revision + 1,
+                desired: Arc::new(self.state.clone()),
+                owned: Arc::new(self.owned.objects().clone()),
+                names: Arc::new(DisplayNames::new(sources.journal.members.clone())),
+                prune: sources.prune,
+                stable: self.balancing.zones().clone(),
+            };
         }
-        let names = if Arc::ptr_eq(&last.owned, sources.owned) {
-            last.names.clone()
-        } else {
-            Arc::new(DisplayNames::new(sources.journal.in_kernel()))
-        };
-        let (desired, owned) = (Arc::new(self.state.clone()), sources.owned.clone());
-        self.target =
-            Target { names, revision: last.revision + 1, desired, owned, prune: sources.prune, stable };
     }
 
     /// Passes a network's changed members on to its balancer and its filters.

@@ -8,6 +8,7 @@ mod filtering;
 mod hidden_names;
 mod network;
 mod numbered_name;
+mod ownership;
 mod reach;
 mod readiness;
 mod stable_name;
@@ -22,6 +23,7 @@ pub use self::network::{
     Inputs, NetworkUpdate, PeerRecords, ProjectedNetwork, project_network, update_network,
 };
 pub use self::numbered_name::has_numbered_name;
+pub use self::ownership::{Ownership, owned_objects};
 pub use self::reach::HostReach;
 pub use self::readiness::{ListedFlags, Readiness};
 pub use self::stable_name::StableName;
@@ -39,8 +41,8 @@ use gossip::id::{HostId, MemberId, NetworkId, Region};
 use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
 use gossip::view::{Host, RecordSource};
-use ipnet::{IpNet, Ipv6Net};
-use netplumb::state::{Desired, InterfaceRef, Mac, OwnedMember, OwnedObjects, Vtep};
+use ipnet::Ipv6Net;
+use netplumb::state::{Desired, Mac, Vtep};
 
 use super::allocation::{Ledger, MemberKey};
 use super::model::Entry;
@@ -154,36 +156,6 @@ pub fn address6_of(network: NetworkId, record: &MemberRecord) -> Option<Ipv6Addr
 /// A member's MAC address. It depends on the host, so another host cannot duplicate it by reusing the member's id.
 pub fn mac(host: &HostId, member: &MemberId) -> Mac {
     Mac::of_member(&format!("{host}/{member}"))
-}
-
-/// The kernel objects that the agent owns: those that belong to members in the journal.
-pub fn owned_objects<'a>(journal: impl IntoIterator<Item = &'a Entry>) -> OwnedObjects {
-    let entries: Vec<&Entry> = journal.into_iter().collect();
-    let mut containers: BTreeMap<u64, Vec<&Entry>> = BTreeMap::new();
-    for entry in &entries {
-        containers.entry(entry.netns.cookie).or_default().push(entry);
-    }
-    let mut owned = OwnedObjects::default();
-    let shadowed = crate::host::model::shadowed(entries.iter().copied());
-    let is_active =
-        |e: &Entry| e.state != gossip::record::MemberState::Released && !shadowed.contains_key(&e.member);
-    for entry in entries {
-        let others = containers[&entry.netns.cookie].iter().filter(|other| other.network != entry.network);
-        // If two members share a route, removing one of them must not remove the route. The prefixes of an overlapping
-        // inactive member are left out, so that an active member still manages all of its own routes.
-        let others = others.filter(|other| is_active(other) || !crate::host::model::overlap(other, entry));
-        let member = OwnedMember {
-            interface: InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() },
-            other_prefixes: others.flat_map(|other| prefixes(other)).collect(),
-        };
-        let members = owned.networks.entry(entry.network.to_string()).or_default();
-        Arc::make_mut(members).insert(entry.member.to_string(), member);
-    }
-    owned
-}
-
-fn prefixes(entry: &Entry) -> [IpNet; 2] {
-    [entry.claim.subnet.into(), ula(entry.network).into()]
 }
 
 /// The desired state of this host's kernel without the tables: its own members, and the peers that they need.

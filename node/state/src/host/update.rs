@@ -1,32 +1,21 @@
-//! Derives this host's records and the desired state of its kernel from the journal and the view. Pure.
+//! Brings everything that follows from the journal and the view up to date. Pure.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use gossip::id::{MemberId, NetworkId};
-use gossip::record::{HostRecord, Keeper, MemberState, NetworkRecord, Record};
-use gossip::view::{Host, HostChange, HostRecords};
+use gossip::id::MemberId;
+use gossip::record::MemberState;
+use gossip::view::HostChange;
 use gossip::{MapChange, View};
 use netplumb::plan::Prune;
-use netplumb::state::OwnedObjects;
 use tokio::time::Instant;
 
 use super::HostState;
 use super::allocation::{ChangedNetworks, ViewChanges};
 use super::desired_kernel::{KernelStatus, Sources};
 use super::event::EventKind;
-use super::model::{Entry, Journal};
-use super::policy::RuleStanding;
+use super::host_wide::HostWide;
+use super::model::Entry;
 use super::projection;
-
-/// State derived from the journal alone, cached until the journal changes.
-#[derive(Default)]
-pub(super) struct OwnRecords {
-    journal: Option<Arc<Journal>>,
-    records: Option<Arc<HostRecords>>,
-    /// The kernel objects that belong to this host's members.
-    objects: Arc<OwnedObjects>,
-}
 
 impl HostState {
     /// Takes note of the time and of the reconciler's progress, before any change. After a stall, this host does not act
@@ -52,8 +41,9 @@ impl HostState {
         self.desired.expire_recent_members(now);
         self.resources.untrack_others(&self.journal, now);
         self.is_outdated |= self.desired.balancing.tick(now);
-        self.is_outdated |= self.resources.disputes.tick(now) || self.journal.has_changed();
-        if self.journal.any_expired(now) {
+        self.is_outdated |= self.resources.disputes.tick(now);
+        self.is_outdated |= !Arc::ptr_eq(&self.own.journal, &self.journal);
+        if self.journal.expired(now).next().is_some() {
             self.journal_mut().expire(now);
         }
     }
@@ -74,7 +64,6 @@ impl HostState {
         let mut changed = ChangedNetworks::default();
         if *self.here.links.vxlan != self.journal.host.paths.vxlan {
             self.here.links.vxlan = Arc::new(self.journal.host.paths.vxlan.clone());
-            changed = ChangedNetworks::all();
         }
         self.update_view(&mut changed);
         if self.defend_claims() | self.apply_network_changes(&changed) | self.update_ipv6_addresses() {
@@ -88,20 +77,22 @@ impl HostState {
 
     /// Merges this host's records into the region's view, and finds out which networks have changed.
     fn update_view(&mut self, changed: &mut ChangedNetworks) {
-        let own =
-            if self.journal.has_changed() { self.journal_mut().take_changed() } else { BTreeSet::new() };
-        let view = self.merged_view();
-        let view = self.resources.disputes.filter(view, &self.resources.ledger);
+        let own = self.update_own_records();
+        let view = self.resources.disputes.filter(self.own.merged.clone(), &self.resources.ledger);
         let old = std::mem::replace(&mut self.view, view);
         if !Arc::ptr_eq(&old, &self.view) {
             self.apply_view_changes(&old, changed);
         }
-        for (network, address) in own {
+
+        for network in own.listed().filter(|network| self.journal.network_record(*network).is_some()) {
             self.resources.ledger.track(network, &self.view);
-            match address {
-                Some(_) => changed.add_addresses(network, address),
-                None => changed.add_network(network),
-            }
+        }
+        changed.extend(own);
+
+        let host_wide = Some(HostWide::of(self));
+        if host_wide != self.host_wide {
+            self.host_wide = host_wide;
+            changed.extend(ChangedNetworks::all());
         }
     }
 
@@ -129,64 +120,11 @@ impl HostState {
         if changes.hosts.iter().any(is_revoked) {
             self.distrust_unknown_peers();
         }
-        let of_region = |view: &View| {
-            (view.complete, view.seeds_unreachable, view.stale, view.isolated, view.duplicate_host)
-        };
         changed.extend(news.networks);
-        let mut all = of_region(old) != of_region(&self.view);
         if news.hosts {
-            let mtu = projection::fabric_mtu(&self.view, &self.here);
-            all |= mtu != self.desired.mtu;
-            self.desired.mtu = mtu;
-        }
-        if all {
-            changed.extend(ChangedNetworks::all());
+            self.desired.mtu = projection::fabric_mtu(&self.view, &self.here);
         }
         self.report_region_changes(old);
-    }
-
-    /// The region's view with this host's current records in place of those that it has published.
-    fn merged_view(&mut self) -> Arc<View> {
-        if !self.own.journal.as_ref().is_some_and(|journal| Arc::ptr_eq(journal, &self.journal)) {
-            let mut records = HostRecords {
-                host: self.host_record(),
-                networks: self
-                    .journal
-                    .network_records()
-                    .into_iter()
-                    .map(|(network, record)| {
-                        (network, NetworkRecord { keeper: self.keeper(network), ..record })
-                    })
-                    .collect(),
-                members: self.journal.member_records().into_iter().collect(),
-                seal: None,
-                limit: self.here.limit.clone(),
-            };
-            records.confine();
-            self.own = OwnRecords {
-                journal: Some(self.journal.clone()),
-                records: Some(Arc::new(records)),
-                objects: Arc::new(projection::owned_objects(self.journal.in_kernel())),
-            };
-        }
-        let Some(records) = self.own.records.clone() else { return self.gossiped.clone() };
-        let published = self.own_host();
-        if published.is_some_and(|published| is_published(published, &records)) {
-            return self.gossiped.clone();
-        }
-        let own = Host {
-            generation: published.map_or(0, |h| h.generation),
-            version: published.map_or(0, |h| h.version),
-            address: self.settings.advertise,
-            liveness: gossip::Liveness::Alive,
-            down_since: None,
-            tunnel: gossip::view::TunnelState::Unknown,
-            source: gossip::view::RecordSource::Gossip,
-            records,
-        };
-        let mut view = View::clone(&self.gossiped);
-        view.hosts.insert(self.here.host.clone(), own);
-        Arc::new(view)
     }
 
     /// Gives a member an IPv6 address if its container and the region's MTU allow one, and removes it if they do
@@ -240,17 +178,15 @@ impl HostState {
         if self.kernel.revision == 0 || self.kernel.revision < self.desired.target.revision {
             return;
         }
-        let mut gone: Vec<MemberId> = self.journal.to_tear_down();
-        gone.retain(|member| !self.kernel.failed.contains_key(member));
+        let released = self.journal.to_tear_down().map(|entry| &entry.member);
+        let gone: Vec<MemberId> =
+            released.filter(|member| !self.kernel.failed.contains_key(member)).cloned().collect();
         for member in &gone {
-            self.journal_mut().mark_torn_down(member);
+            self.journal_mut().members.mark_torn_down(member);
         }
     }
 
     fn update_kernel(&mut self, changed: &ChangedNetworks) {
-        // The first condition saves a look at every host.
-        let awaits_rules = !self.rules.has_caught_up
-            && matches!(self.rule_standing(), RuleStanding::Missing { is_up: true, .. });
         // Other hosts' members are removed only if the view is complete and current.
         let is_complete = self.gossiped.is_conclusive();
         let sources = Sources {
@@ -258,9 +194,8 @@ impl HostState {
             ledger: &self.resources.ledger,
             here: &self.here,
             journal: &self.journal,
-            owned: &self.own.objects,
             now: self.now,
-            awaits_rules,
+            awaits_rules: self.host_wide.as_ref().is_some_and(|host| host.awaits_rules),
             prune: if is_complete || self.distrust_until.is_some_and(|until| self.now < until) {
                 Prune::All
             } else {
@@ -293,61 +228,4 @@ impl HostState {
                 .add(EventKind::ForgedRecords, format!("host {host} sent records in another host's name"));
         }
     }
-
-    /// This host's record about itself.
-    pub fn host_record(&self) -> HostRecord {
-        let (journal, relay) = (&self.journal, &self.settings.relay);
-        HostRecord {
-            counter: self.resources.ledger.counter_max,
-            draining: journal.host.draining,
-            ephemeral: self.settings.is_ephemeral,
-            issues: self.facts.issues,
-            links: self.here.links.is_on.then(|| relay.with_learned(&journal.host.paths.reached_at)),
-            removed_networks: journal.removed_networks().collect(),
-            removed_hosts: journal.host.removed_hosts.clone(),
-            removals: Some(journal.removal_changes()),
-            rules: journal.region.rules.digest(),
-            ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
-        }
-        .if_fitting(|record| record.tcp_port = relay.tcp_port)
-        .if_fitting(|record| record.relay_name = journal.host.paths.name.clone().filter(|_| relay.enabled))
-        .if_fitting(|record| record.engine_down = self.is_engine_down)
-        .with_version(env!("CARGO_PKG_VERSION"))
-        .with_reserved(&self.reserved)
-        .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
-        .within(&self.here.limit)
-    }
-
-    /// This host's records of its networks and members.
-    pub fn journal_records(&self) -> impl Iterator<Item = Record> {
-        let mut records = self.journal.initial_records();
-        for record in &mut records {
-            if let Record::Network(network, record) = record {
-                record.keeper = self.keeper(*network);
-            }
-        }
-        records.into_iter().filter_map(|record| record.within(&self.here.limit))
-    }
-
-    /// Why this host publishes a network even without members, if it does.
-    fn keeper(&self, network: NetworkId) -> Option<Keeper> {
-        self.journal.created_networks().get(&network)?;
-        let own = self.here.host.node_id();
-        Some(if self.journal.has_created(network) { Keeper::Creator(own) } else { Keeper::Heir(own) })
-    }
-}
-
-/// Whether this host has published these records.
-fn is_published(published: &Host, own: &HostRecords) -> bool {
-    let published = &published.records;
-    let of_host = |host: &HostRecord| (host.draining, host.mtu, host.issues, host.rules, host.tcp_port);
-    published.networks == own.networks
-        && published.members == own.members
-        && published.host.removed_networks == own.host.removed_networks
-        && published.host.stopped_services == own.host.stopped_services
-        && published.host.reserved == own.host.reserved
-        && published.host.engine_down == own.host.engine_down
-        && published.host.links == own.host.links
-        && published.host.relay_name == own.host.relay_name
-        && of_host(&published.host) == of_host(&own.host)
 }

@@ -5,6 +5,8 @@ use std::net::Ipv4Addr;
 
 use gossip::id::NetworkId;
 
+use crate::host::model::OwnMembers;
+
 /// The changed networks, and which of their members changed.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct ChangedNetworks {
@@ -50,6 +52,20 @@ impl ChangedNetworks {
                 ChangedMembers::All => self.add_network(network),
             }
         }
+    }
+
+    /// The networks that were added one by one.
+    pub fn listed(&self) -> impl Iterator<Item = NetworkId> {
+        self.networks.keys().copied()
+    }
+
+    /// The changed networks, as far as they may concern this host's members. Includes those whose last member has gone.
+    pub fn of_host(&self, members: &OwnMembers) -> BTreeSet<NetworkId> {
+        let mut networks = BTreeSet::from_iter(self.listed());
+        if self.all {
+            networks.extend(members.all().map(|entry| entry.network));
+        }
+        networks
     }
 
     /// The changed members of a network. None if the network did not change.

@@ -75,9 +75,9 @@ mod tests {
         let [later, earlier] =
             [1, 2].map(|n| Entry { container: "app".into(), ..entry(n, MemberState::Ready) });
         for (entry, counter) in [(&earlier, 7), (&later, 8)] {
-            journal.insert(entry.clone());
-            journal.release(&entry.member, counter, now);
-            journal.mark_torn_down(&entry.member);
+            journal.members.insert(entry.clone());
+            journal.members.release(&entry.member, counter, now);
+            journal.members.mark_torn_down(&entry.member);
         }
         assert_eq!(journal.former_address(pn(), "app"), Some((later.address, Some(later.member))));
         journal.expire(now);

@@ -1,64 +1,46 @@
-//! This host's own members, and the networks that were created on it. Everything else that the agent does follows from
-//! the journal and the view. Pure: the store writes the journal to disk.
+//! What this host has on disk. Everything else that the agent does follows from the journal and the view. Pure: the store
+//! writes the journal.
 
 mod rules;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::sync::Arc;
+use std::ops::Deref;
 
 use gossip::id::{MemberId, NetworkId};
-use gossip::record::{
-    Discovery, MemberRecord, MemberState, NetworkRecord, PublicKey, REMOVED_NETWORKS_MAX, Record,
-};
-use netplumb::state::PrivateKey;
+use gossip::record::{MemberState, NetworkRecord, REMOVED_NETWORKS_MAX};
+use gossip::{MapChange, SharedMap};
 use tokio::time::Instant;
 
-use super::{Entry, HostItems, Item, ItemId, RegionItems, Removals, RuntimeEndpoint};
+use super::{Entry, HostItems, Item, ItemId, OwnMembers, RegionItems, Removals, RuntimeEndpoint};
 
-/// This host's members. Each is kept from when it claims an address until that address's cool-down ends.
+/// What this host has on disk.
 #[derive(Debug, Default, Clone)]
 pub struct Journal {
-    /// Shared, because each change copies the journal.
-    entries: BTreeMap<MemberId, Arc<Entry>>,
-    /// Members that are on disk. Only these are built in the kernel, so that a restarted agent can clean up.
-    durable: BTreeSet<MemberId>,
-    released: BTreeMap<MemberId, Released>,
-    /// Members whose new key is not published yet, with the key that other hosts still use.
-    former_keys: BTreeMap<MemberId, PublicKey>,
-    /// New members that do not listen yet. This set is not saved to disk.
-    silent: BTreeSet<MemberId>,
+    /// This host's members.
+    pub members: OwnMembers,
     /// Networks that were created on this host. They exist even without members.
-    created: BTreeMap<NetworkId, NetworkRecord>,
+    created: SharedMap<NetworkId, NetworkRecord>,
     /// Networks that were removed through this host, the latest first. This list is not saved to disk.
     removed_networks: Vec<NetworkId>,
     /// How often this run of the agent has changed the region's removals.
     removal_changes: u16,
     /// Whether this run of the agent has tried to compare its access list with the region's copy.
     pub has_compared_access: bool,
-    /// What the journal holds besides members and networks.
+    /// What belongs to the host as a whole.
     pub host: HostItems,
     /// Its copy of what belongs to the whole region.
     pub region: RegionItems,
-    /// Networks that changed as a whole since [`take_changed`](Self::take_changed).
-    changed: BTreeSet<NetworkId>,
-    /// The [`place`]s at which an entry changed since then.
-    touched: BTreeSet<(NetworkId, Ipv4Addr, u64)>,
 }
 
-/// A member's network, address and container.
-fn place(entry: &Entry) -> (NetworkId, Ipv4Addr, u64) {
-    (entry.network, entry.address, entry.netns.cookie)
-}
+/// Most readers want the members.
+impl Deref for Journal {
+    type Target = OwnMembers;
 
-/// A released member.
-#[derive(Debug, Clone, Copy)]
-struct Released {
-    /// When the cool-down of its address ends.
-    until: Instant,
-    /// Whether all of its kernel objects are removed.
-    torn_down: bool,
+    fn deref(&self) -> &OwnMembers {
+        &self.members
+    }
 }
 
 impl Journal {
@@ -68,222 +50,56 @@ impl Journal {
         created: BTreeMap<NetworkId, NetworkRecord>,
         cool_down_end: Instant,
     ) -> Journal {
-        let changed = created.keys().copied().collect();
-        let mut journal = Journal { created, changed, ..Journal::default() };
+        let mut journal = Journal { created: created.into_iter().collect(), ..Journal::default() };
         for entry in entries {
-            journal.restore_entry(entry, cool_down_end);
+            journal.members.restore_entry(entry, cool_down_end);
         }
         journal
     }
 
-    /// Restores an entry that is on disk.
-    pub fn restore_entry(&mut self, entry: Entry, cool_down_end: Instant) {
-        self.changed.insert(entry.network);
-        if entry.state == MemberState::Released {
-            let released = Released { until: cool_down_end, torn_down: false };
-            self.released.insert(entry.member.clone(), released);
-        }
-        self.durable.insert(entry.member.clone());
-        self.entries.insert(entry.member.clone(), entry.into());
-    }
-
-    /// All members, released ones included.
-    pub fn all(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.values().map(Arc::as_ref)
-    }
-
-    /// Members that are not released.
-    pub fn live(&self) -> impl Iterator<Item = &Entry> {
-        self.all().filter(|e| e.state != MemberState::Released)
-    }
-
-    /// Live members that are on disk.
-    pub fn durable(&self) -> impl Iterator<Item = &Entry> {
-        self.live().filter(|e| self.durable.contains(&e.member))
-    }
-
-    /// Members that belong in the kernel and in DNS: live, on disk and not shadowed.
-    pub fn active(&self) -> impl Iterator<Item = &Entry> {
-        let shadowed = self.shadowed();
-        self.durable().filter(move |e| !shadowed.contains_key(&e.member))
-    }
-
-    /// The shadowed members, each with the member that shadows it. See `shadowed`.
-    pub fn shadowed(&self) -> BTreeMap<MemberId, MemberId> {
-        shadowed(self.all())
-    }
-
-    /// Members that may have objects in the kernel.
-    pub fn in_kernel(&self) -> impl Iterator<Item = &Entry> {
-        let is_torn_down = |e: &Entry| self.released.get(&e.member).is_some_and(|r| r.torn_down);
-        self.all().filter(move |e| self.durable.contains(&e.member) && !is_torn_down(e))
-    }
-
-    /// A member by its id.
-    pub fn get(&self, member: &MemberId) -> Option<&Entry> {
-        self.entries.get(member).map(Arc::as_ref)
-    }
-
-    /// A live member by its id, or by its container's name or id.
-    pub fn find(&self, network: NetworkId, id: &str) -> Option<&Entry> {
-        let is_called =
-            |e: &Entry| e.member.as_str() == id || e.container == id || e.container_id() == Some(id);
-        self.live().find(|e| e.network == network && is_called(e))
-    }
-
     /// The address that this name had last, with the released member if the address is still cooling down.
     pub fn former_address(&self, network: NetworkId, name: &str) -> Option<(Ipv4Addr, Option<MemberId>)> {
-        let released = self.released.keys().filter_map(|member| self.get(member));
-        let named = released.filter(|e| e.network == network && e.stable_name() == Some(name));
+        let entries = self.in_network(network).map(|member| &member.entry);
+        let named = entries.filter(|e| e.state == MemberState::Released && e.stable_name() == Some(name));
         match named.max_by_key(|e| e.counter) {
             Some(entry) => Some((entry.address, Some(entry.member.clone()))),
             None => Some((self.host.former_addresses.get(network, name)?, None)),
         }
     }
 
-    /// Whether [`take_changed`](Self::take_changed) would return anything.
-    pub fn has_changed(&self) -> bool {
-        !(self.changed.is_empty() && self.touched.is_empty())
-    }
-
-    /// The addresses whose entries changed since the last call, and None for a whole network. Includes the other members of
-    /// the same containers, because a member may shadow them.
-    pub fn take_changed(&mut self) -> BTreeSet<(NetworkId, Option<Ipv4Addr>)> {
-        let (changed, mut touched) = (std::mem::take(&mut self.changed), std::mem::take(&mut self.touched));
-        touched.extend(self.all().filter(|e| changed.contains(&e.network)).map(place));
-        let containers: BTreeSet<u64> = touched.iter().map(|(.., cookie)| *cookie).collect();
-        touched.extend(self.all().filter(|e| containers.contains(&e.netns.cookie)).map(place));
-        let addresses = touched.into_iter().map(|(network, address, _)| (network, Some(address)));
-        addresses.chain(changed.into_iter().map(|network| (network, None))).collect()
-    }
-
-    /// Adds a member.
-    pub fn insert(&mut self, entry: Entry) {
-        self.touched.extend(self.get(&entry.member).map(place).into_iter().chain([place(&entry)]));
-        self.entries.insert(entry.member.clone(), entry.into());
-    }
-
-    /// Changes a live member. Returns None if no live member has this id.
-    pub fn change(&mut self, member: &MemberId, change: impl FnOnce(&mut Entry)) -> Option<&Entry> {
-        let entry =
-            self.entries.get_mut(member).map(Arc::make_mut).filter(|e| e.state != MemberState::Released)?;
-        self.touched.insert(place(entry));
-        change(entry);
-        self.touched.insert(place(entry));
-        Some(entry)
-    }
-
-    /// Replaces a member's copy of its network's record, also in its cool-down.
-    pub fn set_claim(&mut self, member: &MemberId, claim: NetworkRecord) {
-        if let Some(entry) = self.entries.get_mut(member).map(Arc::make_mut) {
-            entry.claim = claim;
-            self.changed.insert(entry.network);
-        }
-    }
-
-    /// Gives a live member a new key. Its record keeps the former one until [`publish_key`](Self::publish_key).
-    pub fn replace_key(&mut self, member: &MemberId, key: PrivateKey, now_ms: u64) {
-        let mut former = None;
-        self.change(member, |entry| {
-            former = Some(entry.public_key);
-            entry.public_key = PublicKey(key.public().0);
-            (entry.private_key, entry.key_since_ms) = (key, now_ms);
-        });
-        if let Some(former) = former {
-            self.former_keys.entry(member.clone()).or_insert(former);
-        }
-    }
-
-    /// Publishes a member's new key. Returns the member's entry, or None if there was no key to publish.
-    pub fn publish_key(&mut self, member: &MemberId) -> Option<&Entry> {
-        self.former_keys.remove(member)?;
-        self.change(member, |_| {})
-    }
-
-    /// Publishes a member as starting while it is silent.
-    pub fn set_silent(&mut self, member: &MemberId, is_silent: bool) {
-        if is_silent {
-            self.silent.insert(member.clone())
-        } else {
-            self.silent.remove(member)
-        };
-        self.change(member, |_| {});
-    }
-
-    /// Records that a member is on disk.
-    pub fn mark_durable(&mut self, member: &MemberId) {
-        self.durable.insert(member.clone());
-        self.touched.extend(self.get(member).map(place));
-    }
-
-    /// Releases a member. Its address is in cool-down until `until`. The counter orders released addresses by age.
-    pub fn release(&mut self, member: &MemberId, counter: u64, until: Instant) {
-        let release = |entry: &mut Entry| (entry.state, entry.counter) = (MemberState::Released, counter);
-        if self.change(member, release).is_some() {
-            self.released.insert(member.clone(), Released { until, torn_down: false });
-            self.former_keys.remove(member);
-        }
-    }
-
-    /// Records that a released member's kernel objects are removed.
-    pub fn mark_torn_down(&mut self, member: &MemberId) {
-        if let Some(released) = self.released.get_mut(member) {
-            released.torn_down = true;
-            self.touched.extend(self.get(member).map(place));
-        }
-    }
-
-    /// Released members that may still have objects in the kernel.
-    pub fn to_tear_down(&self) -> Vec<MemberId> {
-        self.released.iter().filter(|(_, r)| !r.torn_down).map(|(m, _)| m.clone()).collect()
-    }
-
-    /// Whether [`expire`](Self::expire) would remove anything.
-    pub fn any_expired(&self, now: Instant) -> bool {
-        self.released.values().any(|r| r.torn_down && r.until <= now)
-    }
-
     /// Makes room for the container `name` in `network` by ending one cool-down early: its own, or else the oldest in the
     /// network that has most. Returns false if no released member is torn down.
     pub fn end_one_cool_down(&mut self, network: NetworkId, name: Option<&str>, now: Instant) -> bool {
-        let torn_down = self.released.iter().filter(|(_, released)| released.torn_down);
-        let cooling = Vec::from_iter(torn_down.filter_map(|(member, _)| self.get(member)));
         let mut counts = BTreeMap::<NetworkId, usize>::new();
-        for entry in &cooling {
+        for entry in self.members.torn_down() {
             *counts.entry(entry.network).or_default() += 1;
         }
 
-        let chosen = cooling.into_iter().max_by_key(|entry| {
+        let chosen = self.members.torn_down().max_by_key(|entry| {
             let is_own = entry.network == network;
             let returns = is_own && name.is_some() && entry.stable_name() == name;
             (returns, counts[&entry.network], is_own, Reverse(entry.counter))
         });
-        let Some(member) = chosen.map(|entry| entry.member.clone()) else { return false };
+        let Some(chosen) = chosen else { return false };
 
-        self.released.insert(member, Released { until: now, torn_down: true });
-        self.expire(now);
+        let ended = self.expired(now).chain([chosen]).cloned().collect();
+        self.forget(ended);
         true
     }
 
     /// Removes the members whose cool-down has ended and whose kernel objects are removed.
-    pub fn expire(&mut self, now: Instant) -> Vec<Entry> {
-        let expired = self.released.iter().filter(|(_, r)| r.torn_down && r.until <= now);
-        let expired: Vec<MemberId> = expired.map(|(member, _)| member.clone()).collect();
-        let remove = |member: &MemberId| {
-            self.released.remove(member);
-            self.durable.remove(member);
-            let entry = Arc::unwrap_or_clone(self.entries.remove(member)?);
-            self.touched.insert(place(&entry));
-            Some(entry)
-        };
-        let mut expired: Vec<Entry> = expired.iter().filter_map(remove).collect();
-        expired.sort_by_key(|entry| entry.counter);
-        for entry in &expired {
+    pub fn expire(&mut self, now: Instant) {
+        self.forget(self.expired(now).cloned().collect());
+    }
+
+    fn forget(&mut self, mut released: Vec<Entry>) {
+        released.sort_by_key(|entry| entry.counter);
+        for entry in &released {
+            self.members.remove(&entry.member);
             if let Some(name) = entry.stable_name() {
                 self.host.former_addresses.insert(entry.network, name, entry.address);
             }
         }
-        expired
     }
 
     /// The networks that this host publishes.
@@ -292,13 +108,12 @@ impl Journal {
     }
 
     /// The networks that this host has created or inherited, as last published.
-    pub fn created_networks(&self) -> &BTreeMap<NetworkId, NetworkRecord> {
+    pub fn created_networks(&self) -> &SharedMap<NetworkId, NetworkRecord> {
         &self.created
     }
 
     /// Adds a network that was created on this host, or replaces its record.
     pub fn create_network(&mut self, network: NetworkId, record: NetworkRecord) {
-        self.changed.insert(network);
         self.drop_removed_network(network);
         self.created.insert(network, record);
     }
@@ -314,9 +129,8 @@ impl Journal {
 
     /// Stops keeping a network, without telling the runtimes to remove it. Returns false if it was not kept here.
     pub fn stop_keeping(&mut self, network: NetworkId) -> bool {
-        self.changed.insert(network);
         self.host.inherited.remove(&network);
-        self.created.remove(&network).is_some()
+        self.created.remove(&network)
     }
 
     /// Stops keeping a network that another host has removed.
@@ -362,28 +176,32 @@ impl Journal {
         self.removed_networks.retain(|removed| *removed != network);
     }
 
-    /// The records of this host's members.
-    pub fn member_records(&self) -> BTreeMap<(NetworkId, MemberId), MemberRecord> {
-        let record = |e: &Entry| {
-            let mut record = e.record();
-            // With both flags, an unhealthy member would count as pending.
-            if self.silent.contains(&e.member) && !record.discovery.unhealthy {
-                record.discovery = Discovery { starting: true, ..record.discovery }.fit(&e.ports);
-            }
-            MemberRecord { key: self.former_keys.get(&e.member).copied().unwrap_or(record.key), ..record }
-        };
-        self.all().map(|e| ((e.network, e.member.clone()), record(e))).collect()
+    /// This host's record of a network. A released member's copy may be outdated, so it is used only if the network has
+    /// no live member here.
+    pub fn network_record(&self, network: NetworkId) -> Option<&NetworkRecord> {
+        if let Some(record) = self.created.get(&network) {
+            return Some(record);
+        }
+
+        let any_entry = self.in_network(network).map(|member| &member.entry);
+        self.live_in(network).chain(any_entry).next().map(|entry| &entry.claim)
     }
 
-    /// The records of the networks that this host publishes. A released member's copy of the network record may be
-    /// outdated, so it is used only if the network has no live member here.
+    /// The records of the networks that this host publishes.
     pub fn network_records(&self) -> BTreeMap<NetworkId, NetworkRecord> {
-        let mut networks = BTreeMap::new();
-        for entry in self.live().chain(self.all()) {
-            networks.entry(entry.network).or_insert_with(|| entry.claim.clone());
+        let networks = self.networks().into_iter();
+        networks.filter_map(|network| Some((network, self.network_record(network)?.clone()))).collect()
+    }
+
+    /// The networks that were created, inherited, changed or dropped since an older journal, or whose rules differ.
+    pub fn networks_changed_since(&self, old: &Journal) -> BTreeSet<NetworkId> {
+        let mut changed = BTreeSet::new();
+        for MapChange { key, .. } in self.created.changes_since(&old.created) {
+            changed.insert(*key);
         }
-        networks.extend(self.created.clone());
-        networks
+        changed.extend(self.host.inherited.symmetric_difference(&old.host.inherited));
+        changed.extend(self.region.rules.changed_since(&old.region.rules));
+        changed
     }
 
     /// Compares the journal with what is `stored`. Returns the items to write and the items to remove. An address that
@@ -400,52 +218,18 @@ impl Journal {
         let host_ids: Vec<ItemId> = of_host.iter().map(Item::id).collect();
         let others = networks.chain(of_host).filter(|item| stored.get(&item.id()) != Some(item));
         let exists = |id: &&ItemId| match id {
-            ItemId::Member(member) => self.entries.contains_key(member),
+            ItemId::Member(member) => self.get(member).is_some(),
             ItemId::Network(network) => self.created.contains_key(network),
             id => host_ids.contains(id),
         };
         (members.chain(others).collect(), stored.keys().filter(|id| !exists(id)).cloned().collect())
     }
-
-    /// The first records of a new generation: networks before their members.
-    pub fn initial_records(&self) -> Vec<Record> {
-        let members = self.member_records().into_iter();
-        let members = members.map(|((network, member), record)| Record::Member(network, member, record));
-        let networks = self.network_records().into_iter();
-        networks.map(|(network, record)| Record::Network(network, record)).chain(members).collect()
-    }
-}
-
-/// The shadowed members, each with the member that shadows it.
-///
-/// A container cannot use two networks whose subnets overlap. An attach to such a network is refused, but two sides of
-/// a partition may have given a network different subnets. The member with the older claim stays active, if its address
-/// is in its network's subnet.
-pub(crate) fn shadowed<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeMap<MemberId, MemberId> {
-    let mut live: Vec<&Entry> = entries.filter(|e| e.state != MemberState::Released).collect();
-    if live.iter().all(|e| e.network == live[0].network) {
-        return BTreeMap::new();
-    }
-    live.sort_by_key(|e| (e.netns.cookie, !e.claim.subnet.contains(&e.address), e.counter, &e.member));
-    let (mut kept, mut shadowed) = (Vec::<&Entry>::new(), BTreeMap::new());
-    for entry in live {
-        kept.retain(|other| other.netns.cookie == entry.netns.cookie);
-        match kept.iter().find(|other| overlap(other, entry)) {
-            Some(other) => drop(shadowed.insert(entry.member.clone(), other.member.clone())),
-            None => kept.push(entry),
-        }
-    }
-    shadowed
-}
-
-/// Whether two members are in different networks with overlapping subnets.
-pub(crate) fn overlap(one: &Entry, other: &Entry) -> bool {
-    let (a, b) = (one.claim.subnet, other.claim.subnet);
-    one.network != other.network && (a.contains(&b) || b.contains(&a))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::host::model::ItemFile;
     use crate::host::projection;
@@ -455,12 +239,12 @@ mod tests {
     fn the_network_record_of_a_live_member_is_published() {
         let mut journal = Journal::default();
         for last in [1, 2] {
-            journal.insert(entry(last, MemberState::Ready));
+            journal.members.insert(entry(last, MemberState::Ready));
         }
-        journal.release(&entry(1, MemberState::Ready).member, 9, Instant::now());
-        journal.change(&entry(2, MemberState::Ready).member, |e| e.claim.vni = 43);
+        journal.members.release(&entry(1, MemberState::Ready).member, 9, Instant::now());
+        journal.members.change(&entry(2, MemberState::Ready).member, |e| e.claim.vni = 43);
         assert_eq!(journal.network_records()[&pn()].vni, 43);
-        journal.release(&entry(2, MemberState::Ready).member, 10, Instant::now());
+        journal.members.release(&entry(2, MemberState::Ready).member, 10, Instant::now());
         assert!(
             journal.network_records().contains_key(&pn()),
             "a released address is published with its network"
@@ -488,8 +272,8 @@ mod tests {
             member(5, 2, "10.1.0.0/24", [10, 1, 0, 5]),
         ];
         for entry in &entries {
-            journal.insert(entry.clone());
-            journal.mark_durable(&entry.member);
+            journal.members.insert(entry.clone());
+            journal.members.mark_durable(&entry.member);
         }
         let active = |journal: &Journal| journal.active().map(|e| e.counter).collect::<Vec<_>>();
         assert_eq!(active(&journal), [2, 3, 5]);
@@ -497,7 +281,7 @@ mod tests {
             [(&entries[0], &entries[1]), (&entries[3], &entries[2])]
                 .map(|(a, b)| (a.member.clone(), b.member.clone())),
         );
-        assert_eq!(journal.shadowed(), pairs);
+        assert!(journal.shadowed().eq(&pairs));
         // Removing a shadowed member leaves the routes that the active member needs too.
         let ours = projection::owned_objects(journal.in_kernel());
         let beside = |n: usize| {
@@ -507,11 +291,15 @@ mod tests {
             others.collect::<Vec<_>>()
         };
         assert_eq!([0, 1, 2, 3].map(beside), [vec![1, 2, 3], vec![2, 3], vec![0, 1], vec![0, 1, 2]]);
-        journal.take_changed();
-        journal.release(&entries[1].member, 9, Instant::now());
+        let before = journal.clone();
+        journal.members.release(&entries[1].member, 9, Instant::now());
         assert_eq!(active(&journal), [1, 3, 5]);
-        let beside: BTreeSet<_> = entries[..4].iter().map(|e| (e.network, Some(e.address))).collect();
-        assert_eq!(journal.take_changed(), beside, "the container's other networks change too");
+        let changed = Vec::from_iter(journal.changes_since(&before).map(|change| change.key));
+        assert_eq!(
+            changed,
+            [&entries[0].member, &entries[1].member],
+            "the member that it shadowed changes too"
+        );
     }
 
     #[test]
@@ -522,13 +310,13 @@ mod tests {
         for last in 1..=3 {
             let network = if last == 1 { quiet } else { pn() };
             let entry = Entry { network, container: format!("c{last}"), ..entry(last, MemberState::Ready) };
-            journal.insert(entry.clone());
-            journal.release(&entry.member, last.into(), now + std::time::Duration::from_secs(60));
+            journal.members.insert(entry.clone());
+            journal.members.release(&entry.member, last.into(), now + std::time::Duration::from_secs(60));
         }
         assert!(!journal.end_one_cool_down(quiet, None, now), "the kernel still has the members");
 
-        for member in journal.to_tear_down() {
-            journal.mark_torn_down(&member);
+        for entry in journal.clone().to_tear_down() {
+            journal.members.mark_torn_down(&entry.member);
         }
         for (name, left) in [("new", ["c1", "c3"]), ("c1", ["c2", "c3"])] {
             let mut journal = journal.clone();
@@ -542,7 +330,7 @@ mod tests {
         let mut journal = Journal::default();
         let claim = entry(1, MemberState::Ready).claim;
         journal.create_network(pn(), claim.clone());
-        assert_eq!(journal.take_changed(), BTreeSet::from([(pn(), None)]));
+        assert_eq!(journal.networks_changed_since(&Journal::default()), BTreeSet::from([pn()]));
         assert_eq!(journal.network_records(), BTreeMap::from([(pn(), claim)]));
         assert!(journal.remove_network(pn()) && !journal.remove_network(pn()));
         assert!(journal.network_records().is_empty() && journal.networks().is_empty());

@@ -1,7 +1,7 @@
 //! The signed policies of all networks. Pure.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blake2::Blake2b;
@@ -62,6 +62,16 @@ impl Rulebook {
     /// How a network's rules apply.
     pub fn mode(&self, network: NetworkId) -> RuleMode {
         self.policy(network).map(|policy| policy.mode()).unwrap_or_default()
+    }
+
+    /// The networks whose rules differ from those of an older book.
+    pub fn changed_since(&self, old: &Rulebook) -> BTreeSet<NetworkId> {
+        if Arc::ptr_eq(&self.networks, &old.networks) && Arc::ptr_eq(&self.lost, &old.lost) {
+            return BTreeSet::new();
+        }
+
+        let networks = self.policies().chain(old.policies()).map(|policy| policy.network);
+        networks.filter(|id| self.policy(*id).map(Arc::as_ptr) != old.policy(*id).map(Arc::as_ptr)).collect()
     }
 
     /// The rules of all networks.

@@ -1,27 +1,33 @@
 //! Names for the ids in the reconciler's reports. Pure.
 
-use std::collections::BTreeMap;
-
+use gossip::id::{MemberId, NetworkId};
 use netplumb::Report;
 
-use crate::host::model::Entry;
+use crate::host::model::OwnMembers;
 
 /// The names of this host's networks, and the containers of its members, by id.
 #[derive(Debug, Default)]
-pub struct DisplayNames(BTreeMap<String, String>);
+pub struct DisplayNames(OwnMembers);
 
 impl DisplayNames {
-    /// The names in these journal entries.
-    pub fn new<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> DisplayNames {
-        let names = |e: &Entry| {
-            [(e.network.to_string(), e.network().to_string()), (e.member.to_string(), e.container.clone())]
-        };
-        DisplayNames(entries.into_iter().flat_map(names).collect())
+    /// The names that these members have.
+    pub fn new(members: OwnMembers) -> DisplayNames {
+        DisplayNames(members)
     }
 
     /// Returns the name for `id`, or `id` itself if no name is known.
     pub fn of<'a>(&'a self, id: &'a str) -> &'a str {
-        self.0.get(id).map_or(id, String::as_str)
+        self.network_name(id).or_else(|| self.container_name(id)).unwrap_or(id)
+    }
+
+    fn network_name(&self, id: &str) -> Option<&str> {
+        let network: NetworkId = id.parse().ok()?;
+        self.0.in_network(network).find_map(|member| Some(member.entry.claim.name.as_ref()?.as_str()))
+    }
+
+    fn container_name(&self, id: &str) -> Option<&str> {
+        let member: MemberId = id.parse().ok()?;
+        Some(&self.0.get(&member)?.container)
     }
 
     /// The errors in a report, each with its network and container.

@@ -76,7 +76,7 @@ mod tests {
 
     fn hidden(from: &Entry, others: &[Entry], liveness: Liveness) -> Vec<String> {
         let mut journal = Journal::default();
-        journal.insert(from.clone());
+        journal.members.insert(from.clone());
         let view = view(&[("a", Liveness::Alive, std::slice::from_ref(from)), ("b", liveness, others)]);
         HiddenNames::of(&view, &journal).for_member(from).iter().map(ToString::to_string).collect()
     }

@@ -30,7 +30,6 @@ impl Journal {
     pub fn add_rules(&mut self, signed: Signed, policy: Policy, trust: &Trust) {
         let network = policy.network;
         self.region.rules.add(signed, policy, trust);
-        self.changed.insert(network);
         self.copy_rules(vec![network]);
     }
 
