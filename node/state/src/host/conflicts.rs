@@ -2,6 +2,7 @@
 //! Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use gossip::id::{HostId, IdOrName, MemberId, NetworkId};
 use gossip::record::{MemberState, NetworkRecord};
@@ -17,8 +18,6 @@ use super::model::Entry;
 pub struct Conflicts {
     /// Members that need a new address or ordinal.
     pub losers: BTreeSet<MemberId>,
-    /// Whether the last update has looked for them.
-    are_losers_current: bool,
     /// Hosts with late claims.
     pub rejected: BTreeMap<HostId, String>,
     /// Members whose chosen ordinal belongs to another member.
@@ -36,6 +35,11 @@ fn settings(record: &NetworkRecord) -> BTreeMap<&'static str, String> {
     ])
 }
 
+/// A member in cool-down still publishes its network, so it gives up a lost claim to a VNI too.
+fn has_lost_claim(own: &NetworkRecord, winner: &NetworkRecord) -> bool {
+    (winner.vni != own.vni || winner.counter != own.counter) && winner.subnet == own.subnet
+}
+
 fn on_or_off(is_on: bool) -> String {
     if is_on { "on" } else { "off" }.to_owned()
 }
@@ -43,48 +47,37 @@ fn on_or_off(is_on: bool) -> String {
 impl HostState {
     /// Applies the winning network record to members and created networks. Returns whether anything changed.
     pub(super) fn apply_network_changes(&mut self, changed: &ChangedNetworks) -> bool {
-        let winner = |network: NetworkId, old: &NetworkRecord| {
-            changed.get(&network)?;
-            self.resources.ledger.networks.get(network).filter(|record| record != old)
-        };
+        let journal = self.journal.clone();
+        let mut outdated = BTreeMap::new();
 
-        let mut members = Vec::new();
-        for entry in self.journal.live() {
-            if let Some(new) = winner(entry.network, &entry.claim) {
-                members.push((entry.clone(), new));
-            }
-        }
-
-        let mut created = BTreeMap::new();
-        for (network, old) in self.journal.created_networks() {
-            if let Some(new) = winner(*network, old) {
-                created.insert(*network, (old.clone(), new));
-            }
-        }
-
-        // A member in cool-down still publishes its network, so it gives up a lost claim too.
-        let has_lost = |e: &Entry, new: &NetworkRecord| {
-            (new.vni, new.counter) != (e.claim.vni, e.claim.counter) && new.subnet == e.claim.subnet
-        };
-        let released = self.journal.all().filter(|e| e.state == MemberState::Released);
-        let released = Vec::from_iter(released.filter_map(|e| {
-            Some((e.member.clone(), winner(e.network, &e.claim).filter(|new| has_lost(e, new))?))
-        }));
-        let mut changes = created.clone();
-        changes.extend(members.iter().map(|(e, new)| (e.network, (e.claim.clone(), new.clone()))));
-        for (network, (old, new)) in &changes {
-            self.report_network_change(*network, old, new);
-        }
-        for (network, (_, new)) in created {
+        for network in changed.of_host(&journal) {
+            let Some(old) = journal.created_networks().get(&network) else { continue };
+            let Some(new) = self.other_winner(network, old) else { continue };
             self.journal_mut().create_network(network, new);
+            outdated.insert(network, old);
         }
-        for (entry, claim) in members {
-            self.change_entry(Entry { claim, ..entry });
+
+        for entry in changed.own_entries(&journal) {
+            let Some(new) = self.other_winner(entry.network, &entry.claim) else { continue };
+            if entry.state != MemberState::Released {
+                outdated.insert(entry.network, &entry.claim);
+            } else if !has_lost_claim(&entry.claim, &new) {
+                continue;
+            }
+            self.journal_mut().members.set_claim(&entry.member, new);
         }
-        for (member, claim) in &released {
-            self.journal_mut().members.set_claim(member, claim.clone());
+
+        for (network, old) in outdated {
+            if let Some(new) = self.other_winner(network, old) {
+                self.report_network_change(network, old, &new);
+            }
         }
-        !(changes.is_empty() && released.is_empty())
+        !Arc::ptr_eq(&journal, &self.journal)
+    }
+
+    /// A network's winning record, if it differs from this one.
+    fn other_winner(&self, network: NetworkId, record: &NetworkRecord) -> Option<NetworkRecord> {
+        self.resources.ledger.networks.get(network).filter(|winner| winner != record)
     }
 
     fn report_network_change(&mut self, network: NetworkId, old: &NetworkRecord, new: &NetworkRecord) {
@@ -168,16 +161,19 @@ impl HostState {
     /// Finds the conflicts in the current view, and reports the new ones.
     pub(super) fn find_conflicts(&mut self, changed: &ChangedNetworks) {
         if self.is_joined() {
-            self.report_lost_ordinals();
-            let losers = self.journal.live().filter(|entry| {
-                match self.conflicts.are_losers_current && changed.get(&entry.network).is_none() {
-                    true => self.conflicts.losers.contains(&entry.member),
-                    false => self.lost_resources(entry).is_some(),
+            let journal = self.journal.clone();
+            self.conflicts.losers.retain(|member| journal.get(member).is_some());
+            self.conflicts.without_ordinal.retain(|member| journal.get(member).is_some());
+
+            for entry in changed.own_entries(&journal) {
+                self.report_lost_ordinal(entry);
+                if entry.state != MemberState::Released && self.lost_resources(entry).is_some() {
+                    self.conflicts.losers.insert(entry.member.clone());
+                } else {
+                    self.conflicts.losers.remove(&entry.member);
                 }
-            });
-            self.conflicts.losers = losers.map(|e| e.member.clone()).collect();
+            }
         }
-        self.conflicts.are_losers_current = self.is_joined();
         self.report_rejected_claims();
     }
 
@@ -192,38 +188,33 @@ impl HostState {
         self.conflicts.rejected = rejected;
     }
 
-    /// Reports members that have lost or regained an explicitly chosen ordinal.
-    fn report_lost_ordinals(&mut self) {
+    /// Reports that a member has lost or regained an explicitly chosen ordinal.
+    fn report_lost_ordinal(&mut self, entry: &Entry) {
+        let was_lost = self.conflicts.without_ordinal.remove(&entry.member);
         let has_chosen =
-            |e: &&Entry| e.ordinal_chosen && !e.discovery.takeover && e.state == MemberState::Ready;
-        let (lost, held): (Vec<&Entry>, Vec<&Entry>) =
-            self.journal.live().filter(has_chosen).partition(|e| self.ordinal_winner(e).is_some());
-        let was_lost = |e: &&&Entry| self.conflicts.without_ordinal.contains(&e.member);
-        let new = lost.iter().filter(|e| !was_lost(e)).filter_map(|e| {
-            let winner = self.ordinal_winner(e)?;
+            entry.ordinal_chosen && !entry.discovery.takeover && entry.state == MemberState::Ready;
+        let Some(ordinal) = entry.ordinal.filter(|_| has_chosen) else { return };
+
+        let Entry { container, process, .. } = entry;
+        let network = entry.network();
+        let Some(winner) = self.ordinal_winner(entry).cloned() else {
+            if was_lost {
+                let what = format!("{container} in {network} has ordinal {ordinal} of {process} again");
+                tracing::warn!("{what}");
+                self.events.add(EventKind::OrdinalRestored, what);
+            }
+            return;
+        };
+
+        self.conflicts.without_ordinal.insert(entry.member.clone());
+        if !was_lost {
             let what = format!(
-                "{} in {} lost ordinal {} of {} to member {} on host {}; it has no numbered DNS name until the ordinal \
-                 is free",
-                e.container, e.network(), e.ordinal?, e.process, winner.member, winner.host
+                "{container} in {network} lost ordinal {ordinal} of {process} to member {} on host {}; it has no \
+                 numbered DNS name until the ordinal is free",
+                winner.member, winner.host
             );
-            Some((EventKind::OrdinalLost, what))
-        });
-        let restored = held.iter().filter(was_lost).filter_map(|e| {
-            let what = format!(
-                "{} in {} has ordinal {} of {} again",
-                e.container,
-                e.network(),
-                e.ordinal?,
-                e.process
-            );
-            Some((EventKind::OrdinalRestored, what))
-        });
-        let events: Vec<(EventKind, String)> = new.chain(restored).collect();
-        let without_ordinal = lost.iter().map(|e| e.member.clone()).collect();
-        self.conflicts.without_ordinal = without_ordinal;
-        for (kind, what) in events {
             tracing::warn!("{what}");
-            self.events.add(kind, what);
+            self.events.add(EventKind::OrdinalLost, what);
         }
     }
 

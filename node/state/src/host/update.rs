@@ -66,7 +66,8 @@ impl HostState {
             self.here.links.vxlan = Arc::new(self.journal.host.paths.vxlan.clone());
         }
         self.update_view(&mut changed);
-        if self.defend_claims() | self.apply_network_changes(&changed) | self.update_ipv6_addresses() {
+        if self.defend_claims() | self.apply_network_changes(&changed) | self.update_ipv6_addresses(&changed)
+        {
             self.update_view(&mut changed);
         }
         self.update_kernel(&changed);
@@ -129,26 +130,28 @@ impl HostState {
 
     /// Gives a member an IPv6 address if its container and the region's MTU allow one, and removes it if they do
     /// not. Returns whether anything changed.
-    fn update_ipv6_addresses(&mut self) -> bool {
+    fn update_ipv6_addresses(&mut self, changed: &ChangedNetworks) -> bool {
         if self.desired.mtu == 0 {
             return false;
         }
+
         let is_allowed = self.desired.allows_ipv6();
-        let is_outdated = |e: &&Entry| e.address6.is_some() != (e.ipv6 && is_allowed);
-        let outdated: Vec<Entry> = self.journal.live().filter(is_outdated).cloned().collect();
-        for entry in &outdated {
-            let address6 = is_allowed.then(|| projection::address6(entry.network, entry.address));
-            self.change_entry(Entry { address6, ..entry.clone() });
+        let journal = self.journal.clone();
+        for entry in changed.own_entries(&journal) {
+            if entry.state != MemberState::Released && entry.address6.is_some() != (entry.ipv6 && is_allowed)
+            {
+                let address6 = is_allowed.then(|| projection::address6(entry.network, entry.address));
+                self.change_entry(Entry { address6, ..entry.clone() });
+            }
         }
-        !outdated.is_empty()
+        !Arc::ptr_eq(&journal, &self.journal)
     }
 
     /// Removes the IPv6 address of members whose container refused it. This also removes the address from DNS.
     fn remove_refused_ipv6(&mut self) {
-        let refused = |e: &&Entry| {
-            e.ipv6 && e.state == MemberState::Ready && self.kernel.without_ipv6.contains(&e.member)
-        };
-        let refused: Vec<Entry> = self.journal.live().filter(refused).cloned().collect();
+        let entries = self.kernel.without_ipv6.iter().filter_map(|member| self.journal.get(member));
+        let refused: Vec<Entry> =
+            entries.filter(|e| e.ipv6 && e.state == MemberState::Ready).cloned().collect();
         for entry in &refused {
             self.change_entry(Entry { ipv6: false, address6: None, ..entry.clone() });
         }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use gossip::id::NetworkId;
 
-use crate::host::model::OwnMembers;
+use crate::host::model::{Entry, Journal, OwnMembers};
 
 /// The changed networks, and which of their members changed.
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -22,6 +22,15 @@ pub enum ChangedMembers {
     Addresses(BTreeSet<Ipv4Addr>),
     /// All members.
     All,
+}
+
+impl ChangedMembers {
+    fn contains(&self, address: Ipv4Addr) -> bool {
+        match self {
+            ChangedMembers::Addresses(addresses) => addresses.contains(&address),
+            ChangedMembers::All => true,
+        }
+    }
 }
 
 impl ChangedNetworks {
@@ -59,13 +68,27 @@ impl ChangedNetworks {
         self.networks.keys().copied()
     }
 
-    /// The changed networks, as far as they may concern this host's members. Includes those whose last member has gone.
-    pub fn of_host(&self, members: &OwnMembers) -> BTreeSet<NetworkId> {
+    /// The changed networks, as far as they may concern this host. Includes those whose last member has gone.
+    pub fn of_host(&self, journal: &Journal) -> BTreeSet<NetworkId> {
         let mut networks = BTreeSet::from_iter(self.listed());
         if self.all {
-            networks.extend(members.all().map(|entry| entry.network));
+            networks.extend(journal.networks());
         }
         networks
+    }
+
+    /// This host's members that are among the changed ones, released ones included.
+    pub fn own_entries<'m>(&self, members: &'m OwnMembers) -> Vec<&'m Entry> {
+        if self.all {
+            return members.all().collect();
+        }
+
+        let mut entries = Vec::new();
+        for (network, changed) in &self.networks {
+            let in_network = members.in_network(*network).map(|member| &member.entry);
+            entries.extend(in_network.filter(|entry| changed.contains(entry.address)));
+        }
+        entries
     }
 
     /// The changed members of a network. None if the network did not change.
