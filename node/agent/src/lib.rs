@@ -11,6 +11,7 @@ mod event_loop;
 mod findings;
 mod handle;
 mod persist;
+mod publish;
 mod reconcile;
 mod requests;
 mod snapshot;
