@@ -263,14 +263,14 @@ mod tests {
         let mut disk = Disk::new(&store);
         let network = entry(1, MemberState::Ready).network;
         for at_ms in 0..200 {
-            disk.change(|journal| journal.host.denials.note_overflow(network, at_ms));
+            disk.change(|journal| journal.host_mut().denials.note_overflow(network, at_ms));
             disk.wait().await;
         }
         assert_ne!(store.load().unwrap().host.denials, disk.journal.host.denials);
         tokio::time::sleep(Duration::from_secs(65)).await;
         assert_eq!(store.load().unwrap().host.denials, disk.journal.host.denials);
 
-        disk.change(|journal| journal.host.denials.note_overflow(network, 200));
+        disk.change(|journal| journal.host_mut().denials.note_overflow(network, 200));
         disk.wait().await;
         assert_ne!(store.load().unwrap().host.denials, disk.journal.host.denials);
         drop(disk.writer);

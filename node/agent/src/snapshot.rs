@@ -9,7 +9,7 @@ use gossip::record::Key;
 use netplumb::state::Desired;
 use node_state::host::allocation::Ledger;
 use node_state::host::allocation::networks::Networks;
-use node_state::host::model::Journal;
+use node_state::host::model::{Journal, RunFlags};
 use node_state::host::policy::{RuleStanding, RuleSync};
 use node_state::host::projection::LocalHost;
 use node_state::host::{ClockStanding, Event, HostFacts, HostState, Standing};
@@ -30,6 +30,8 @@ pub struct AgentState {
     pub networks: Networks,
     /// This host's members.
     pub journal: Arc<Journal>,
+    /// What this run of the agent has done.
+    pub run: RunFlags,
     /// DNS zones of the networks with members here.
     pub zones: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
     /// The names in the namespaces of this host's pods and allocations.
@@ -81,6 +83,7 @@ impl AgentState {
             gossiped: local.gossiped().clone(),
             networks: local.resources().ledger.networks.clone(),
             journal: local.journal.clone(),
+            run: local.run().clone(),
             zones: Arc::default(),
             namespaces: NamespaceNames::default(),
             generation: 0,

@@ -35,7 +35,7 @@ pub(crate) fn start(handle: &Handle, registry: &mut Registry) {
 /// Waits until a starting agent knows what it has withdrawn, or has found no host that could tell it.
 pub(crate) async fn wait_until_compared(handle: &Handle) -> Result<(), Error> {
     let mut states = handle.state.clone();
-    let compared = states.wait_for(|state| state.journal.has_compared_access || state.is_revoked);
+    let compared = states.wait_for(|state| state.run.has_compared_access || state.is_revoked);
     compared.await.map(drop).map_err(|_| stopping())
 }
 

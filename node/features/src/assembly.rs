@@ -250,11 +250,11 @@ fn restore_journal(
 ) -> Journal {
     let is_list_damaged = stored.is_damaged(ItemFile::ENFORCED);
     let mut journal = Journal::restore(stored.entries, stored.networks, cool_down_ends);
-    journal.host = stored.host;
-    journal.region = stored.region;
+    journal.host = Arc::new(stored.host);
+    journal.region = Arc::new(stored.region);
     journal.restore_rules(&identity.trust.current(), is_list_damaged);
     journal
-        .host
+        .host_mut()
         .inventories
         .retain(|socket| *socket == config.docker.socket || config.watch.contains(socket));
     journal

@@ -297,11 +297,11 @@ fn has_closed_port(status: &ForwardStatus) -> bool {
 }
 
 fn set_unhealthy(local: &mut HostState, member: &MemberId, is_unhealthy: bool) {
-    local.journal_mut().members.change(member, |entry| entry.discovery.unhealthy = is_unhealthy);
+    local.members_mut().change(member, |entry| entry.discovery.unhealthy = is_unhealthy);
 }
 
 fn set_forward(local: &mut HostState, id: String, forward: Option<Forward>) {
-    let stored = Arc::make_mut(&mut local.journal_mut().host.forwards);
+    let stored = local.forwards_mut();
     match forward {
         Some(forward) => stored.insert(id, forward),
         None => stored.remove(&id),

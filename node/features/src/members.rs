@@ -215,7 +215,7 @@ impl<K: Kernel> Members<K> {
             recovery.exclude(local, &member);
             let (counter, until) =
                 (local.resources().ledger.next_counter(), local.now + local.settings.cool_down);
-            local.journal_mut().members.release(&member, counter, until);
+            local.members_mut().release(&member, counter, until);
         };
         Ok(self.handle.change_kernel(release).await?.1)
     }

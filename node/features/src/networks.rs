@@ -59,7 +59,7 @@ impl NetworkAdmin {
         if let Err(error) = self.handle.wait_for_disk(ItemId::Network(id)).await {
             if is_new {
                 // Other hosts may keep the network too, so this is no removal for the region.
-                self.handle.change(move |local| local.journal_mut().remove_network(id)).await?;
+                self.handle.change(move |local| local.networks_mut().remove(id)).await?;
                 let what = format!("network {network} could not be saved, so its creation was undone");
                 self.handle.record(EventKind::NetworkRemoved, what).await;
             }

@@ -226,7 +226,7 @@ impl Paths {
             links.set_plan(LinkPlan { former: former.clone(), ..plan });
             if (&called, &former) != (&state.journal.host.paths.called, &state.journal.host.paths.former) {
                 let store = |local: &mut HostState| {
-                    let stored = &mut local.journal_mut().host.paths;
+                    let stored = local.paths_mut();
                     (stored.called, stored.former) = (called, former);
                 };
                 self.handle.change(store).await.ok()?;
@@ -263,12 +263,12 @@ async fn learn_addresses(handle: Handle, links: Links) -> Option<()> {
         let learn = move |local: &mut HostState| {
             if local.journal.host.paths.is_news(address) {
                 tracing::info!(%address, "remote hosts reach this one");
-                local.journal_mut().host.paths.set_reached_at(address);
+                local.paths_mut().set_reached_at(address);
             }
             // A name for a private address does not replace one for a public address either.
             let known = &local.journal.host.paths;
             if name.is_some() && name != known.name && known.reached_at.contains(&address) {
-                local.journal_mut().host.paths.name = name;
+                local.paths_mut().name = name;
             }
         };
         handle.change(learn).await.ok()?;

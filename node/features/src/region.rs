@@ -181,7 +181,7 @@ impl Presence {
             tracing::info!("leaving the region when this agent stops");
             is_leaving.store(true, Ordering::Relaxed);
             let own = local.here.host.node_id();
-            local.journal_mut().host.removed_hosts.insert(own, generation);
+            local.removed_hosts_mut().insert(own, generation);
         };
         self.handle.change(leave).await
     }
@@ -214,7 +214,7 @@ fn set_draining(local: &mut HostState, draining: bool) {
     if draining == local.journal.host.draining {
         return;
     }
-    local.journal_mut().host.draining = draining;
+    local.set_draining(draining);
     let members = local.journal.live().count();
     let here = count(members, "member");
     let what = if draining {

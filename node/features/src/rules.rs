@@ -214,7 +214,7 @@ fn sign(local: &mut HostState, policy: &Policy, key: &SigningKey, trust: &Trust)
 /// Adds a verified statement, and reports what it changes.
 fn accept(local: &mut HostState, signed: Signed, policy: Policy, trust: &Trust) {
     let (network, before) = (policy.network, local.journal.region.rules.policy(policy.network).cloned());
-    local.journal_mut().add_rules(signed, policy, trust);
+    local.add_rules(signed, policy, trust);
     let is_new = |now: &&Arc<Policy>| {
         before.as_ref().is_none_or(|before| (before.mode(), before.rules()) != (now.mode(), now.rules()))
     };

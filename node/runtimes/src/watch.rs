@@ -234,11 +234,7 @@ impl Watcher {
             return Ok(());
         }
         let socket = self.socket.clone();
-        self.api
-            .agent
-            .handle
-            .change(|local| local.journal_mut().host.inventories.set(socket, inventory))
-            .await
+        self.api.agent.handle.change(|local| local.inventories_mut().set(socket, inventory)).await
     }
 
     async fn adopt(&mut self, id: &str, is_new: bool) {

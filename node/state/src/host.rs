@@ -6,6 +6,7 @@
 pub mod allocation;
 mod conflicts;
 mod desired_kernel;
+mod editing;
 mod event;
 mod event_log;
 mod facts;
@@ -41,7 +42,7 @@ use self::allocation::{MemberKey, Resources};
 use self::conflicts::Conflicts;
 use self::desired_kernel::DesiredKernel;
 use self::host_wide::HostWide;
-use self::model::{Entry, Journal};
+use self::model::{Journal, RunFlags};
 use self::own_records::OwnRecords;
 use self::policy::{RuleStanding, RuleSync};
 use self::projection::LocalHost;
@@ -68,6 +69,7 @@ pub struct HostState {
     pub clock_compared_s: i64,
     /// This host's members and networks. All other state about them is derived from the journal.
     pub journal: Arc<Journal>,
+    run: RunFlags,
     gossiped: Arc<View>,
     view: Arc<View>,
     resources: Resources,
@@ -167,6 +169,7 @@ impl HostState {
             clock: ClockStanding::Unknown,
             clock_compared_s: 0,
             journal: Arc::new(journal),
+            run: RunFlags::default(),
             gossiped: tunnels::applied(Arc::new(saved_view), &tunnels),
             tunnels,
             view: Arc::default(),
@@ -188,6 +191,11 @@ impl HostState {
     /// The region's records, with this host's current records instead of the published ones, and without late claims.
     pub fn view(&self) -> &Arc<View> {
         &self.view
+    }
+
+    /// What this run of the agent has done.
+    pub fn run(&self) -> &RunFlags {
+        &self.run
     }
 
     /// Who holds each address, ordinal and VNI.
@@ -225,17 +233,6 @@ impl HostState {
         self.desired.remove_recent_member(member);
     }
 
-    /// Returns the journal for modification. Existing snapshots do not change.
-    pub fn journal_mut(&mut self) -> &mut Journal {
-        self.is_outdated = true;
-        Arc::make_mut(&mut self.journal)
-    }
-
-    /// Replaces the entry of a live member.
-    pub fn change_entry(&mut self, entry: Entry) {
-        self.journal_mut().members.change(&entry.member, |e| *e = entry.clone());
-    }
-
     /// Takes a new view from gossip.
     pub fn set_gossiped(&mut self, view: Arc<View>) {
         self.gossiped = tunnels::applied(view, &self.tunnels);
@@ -252,7 +249,7 @@ impl HostState {
 
         let without_agent = tunnels::worth_storing(&self.gossiped, &self.tunnels);
         if without_agent != self.journal.host.paths.without_agent {
-            self.journal_mut().host.paths.without_agent = without_agent;
+            self.paths_mut().without_agent = without_agent;
         }
     }
 

@@ -102,11 +102,7 @@ pub fn set_health(
     cluster.call(host, async move {
         let item = ItemId::Member(member.clone());
         let reporting = handle.change(move |local| {
-            local
-                .journal_mut()
-                .members
-                .change(&member, |entry| entry.discovery.unhealthy = !is_healthy)
-                .is_some()
+            local.members_mut().change(&member, |entry| entry.discovery.unhealthy = !is_healthy).is_some()
         });
         if reporting.await.unwrap_or(false) && handle.wait_for_disk(item).await.is_ok() {
             settings.confirm(&setting);

@@ -232,8 +232,8 @@ async fn compare_with(handle: &Handle, hosts: &[&HostId]) -> Result<bool, Error>
 }
 
 async fn mark_compared(handle: &Handle) -> Result<(), Error> {
-    if handle.state.borrow().journal.has_compared_access {
+    if handle.state.borrow().run.has_compared_access {
         return Ok(());
     }
-    handle.change(|local| local.journal_mut().has_compared_access = true).await
+    handle.change(|local| local.set_compared_access()).await
 }

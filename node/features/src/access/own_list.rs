@@ -1,9 +1,7 @@
 //! Keeps this host's access list in step with its guests, forwards and invitations. No I/O.
 
-use std::sync::Arc;
-
 use gossip::id::HostId;
-use node_state::host::model::{AccessKey, AccessKind, AccessList, HostItems, Journal};
+use node_state::host::model::{AccessKey, AccessKind, AccessList, Journal};
 use node_state::host::projection::LocalHost;
 use node_state::host::{EventKind, HostState};
 
@@ -69,7 +67,7 @@ pub(super) fn apply_withdrawals(local: &mut HostState, copy: &AccessList) -> boo
         let Some(known) = latest.get(&key).filter(|known| known.uses_left < entry.uses_left) else {
             continue;
         };
-        restrict(&mut local.journal_mut().host, &key, known.uses_left);
+        restrict(local, &key, known.uses_left);
         has_changed = true;
 
         let what = match known.uses_left {
@@ -93,18 +91,19 @@ fn event_kind(withdrawn: &AccessKey) -> EventKind {
     }
 }
 
-fn restrict(items: &mut HostItems, key: &AccessKey, uses_left: usize) {
+fn restrict(local: &mut HostState, key: &AccessKey, uses_left: usize) {
+    let items = local.journal.host.clone();
     let guest = items.guests().find(|guest| guest_key(guest) == *key).cloned();
     if let Some(guest) = guest {
-        items.remove_guest(&guest.name);
+        local.remove_guest(&guest.name);
     }
 
-    Arc::make_mut(&mut items.forwards).retain(|_, forward| forward_key(forward) != *key);
+    local.forwards_mut().retain(|_, forward| forward_key(forward) != *key);
 
     let invitation =
         items.invitations.all().map(|(public, _)| *public).find(|public| invitation_key(public) == *key);
     if let Some(invitation) = invitation {
-        items.invitations.set_uses_left(&invitation, uses_left);
+        local.invitations_mut().set_uses_left(&invitation, uses_left);
     }
 }
 
@@ -147,7 +146,7 @@ pub(super) fn list_of(local: &HostState, host: &HostId) -> AccessList {
 
 pub(super) fn store(local: &mut HostState, host: HostId, list: AccessList) {
     if list != list_of(local, &host) {
-        Arc::make_mut(&mut local.journal_mut().region.access).insert(host, list);
+        local.access_lists_mut().insert(host, list);
     }
 }
 

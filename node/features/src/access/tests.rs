@@ -1,13 +1,12 @@
 //! Hosts that return with an old disk.
 
-use std::sync::Arc;
-
 use gossip::testing::MemoryNetwork;
 use gossip::trust::key::VerifyingKey;
 use netplumb::MemoryKernel;
 use node_agent::TICK;
 use node_agent::store::MemoryStore;
-use node_state::host::model::{Forward, HostItems, ItemFile, ItemId, OpenInvitation};
+use node_state::host::HostState;
+use node_state::host::model::{Forward, ItemFile, ItemId, OpenInvitation};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -35,8 +34,8 @@ async fn power_off(host: TestAgent) {
     sleep(10 * TICK).await;
 }
 
-async fn change(host: &TestAgent, change: impl FnOnce(&mut HostItems) + Send + 'static) {
-    host.handle.change(|local| tracked(local, |local| change(&mut local.journal_mut().host))).await.unwrap();
+async fn change(host: &TestAgent, change: impl FnOnce(&mut HostState) + Send + 'static) {
+    host.handle.change(|local| tracked(local, change)).await.unwrap();
     sleep(TICK / 10).await;
 }
 
@@ -49,12 +48,12 @@ fn database(port: u16) -> Forward {
         .unwrap()
 }
 
-fn expose(items: &mut HostItems, port: u16) {
-    Arc::make_mut(&mut items.forwards).insert(database(port).id(), database(port));
+fn expose(local: &mut HostState, port: u16) {
+    local.forwards_mut().insert(database(port).id(), database(port));
 }
 
-fn remove_forwards(items: &mut HostItems) {
-    items.forwards = Arc::default();
+fn remove_forwards(local: &mut HostState) {
+    local.forwards_mut().clear();
 }
 
 fn is_exposing(host: &TestAgent) -> bool {
@@ -71,11 +70,11 @@ async fn a_replaced_forward_is_removed_and_its_successor_is_reported() {
     let wires = MemoryNetwork::new();
     let _first = boot(&wires, 1, MemoryStore::default()).await;
     let host = boot(&wires, 2, MemoryStore::default()).await;
-    change(&host, |items| expose(items, 80)).await;
+    change(&host, |local| expose(local, 80)).await;
     let disk = snapshot(&host).await;
     // As on a disk from before the upgrade.
     disk.delete(&ItemId::Host(ItemFile::ACCESS));
-    change(&host, |items| expose(items, 81)).await;
+    change(&host, |local| expose(local, 81)).await;
     power_off(host).await;
 
     let host = boot(&wires, 2, disk).await;
@@ -94,14 +93,14 @@ async fn a_forward_that_was_stored_again_stays_even_if_an_earlier_release_did_th
         let wires = MemoryNetwork::new();
         let _first = boot(&wires, 1, MemoryStore::default()).await;
         let host = boot(&wires, 2, MemoryStore::default()).await;
-        change(&host, |items| expose(items, 80)).await;
+        change(&host, |local| expose(local, 80)).await;
         let mut disk = snapshot(&host).await;
         change(&host, remove_forwards).await;
 
         if is_listed {
-            change(&host, |items| expose(items, 80)).await;
+            change(&host, |local| expose(local, 80)).await;
         } else {
-            host.handle.change(|local| expose(&mut local.journal_mut().host, 80)).await.unwrap();
+            host.handle.change(|local| expose(local, 80)).await.unwrap();
             disk = snapshot(&host).await;
         }
         power_off(host).await;
@@ -121,11 +120,11 @@ async fn a_host_that_boots_alone_learns_from_one_that_has_joined_in_its_absence(
     let wires = MemoryNetwork::new();
     let first = boot(&wires, 1, MemoryStore::default()).await;
     let host = boot(&wires, 2, MemoryStore::default()).await;
-    change(&host, |items| expose(items, 80)).await;
-    change(&host, |items| items.invitations.add(TOKEN, invitation)).await;
+    change(&host, |local| expose(local, 80)).await;
+    change(&host, |local| local.invitations_mut().add(TOKEN, invitation)).await;
     let disk = snapshot(&host).await;
     change(&host, remove_forwards).await;
-    change(&host, |items| items.invitations.set_uses_left(&TOKEN, 2)).await;
+    change(&host, |local| local.invitations_mut().set_uses_left(&TOKEN, 2)).await;
     power_off(host).await;
 
     let _late = boot(&wires, 3, MemoryStore::default()).await;

@@ -29,7 +29,7 @@ async fn released_members_make_way_on_a_full_host() {
         for _ in 0..MEMBERS_MAX {
             let network = NetworkId::random();
             let claim = new_record(network);
-            local.journal_mut().members.insert(Entry {
+            local.members_mut().insert(Entry {
                 member: MemberId::random(),
                 network,
                 claim,
@@ -47,7 +47,7 @@ async fn released_members_make_way_on_a_full_host() {
     let released = agent.handle.change(|local| {
         let until = local.now + Duration::from_secs(3600);
         for entry in local.journal.clone().live() {
-            local.journal_mut().members.release(&entry.member, 2, until);
+            local.members_mut().release(&entry.member, 2, until);
         }
     });
     released.await.unwrap();
@@ -69,8 +69,8 @@ async fn keep_networks(handle: &Handle, are_inherited: bool) -> NetworkId {
     let networks = [(); 512].map(|()| NetworkId::random());
     let kept = handle.change(move |local| {
         for network in networks {
-            local.journal_mut().create_network(network, new_record(network));
-            local.journal_mut().host.inherited.extend(are_inherited.then_some(network));
+            local.networks_mut().create(network, new_record(network));
+            local.networks_mut().set_inherited(network, are_inherited);
         }
     });
     kept.await.unwrap();

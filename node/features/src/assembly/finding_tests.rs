@@ -37,7 +37,7 @@ async fn attach(host: &MemoryAgent, container: &str) -> Entry {
 async fn overwrite(host: &MemoryAgent, changed: Entry) {
     let member = changed.member.clone();
     host.handle
-        .change(move |local| _ = local.journal_mut().members.change(&member, |entry| *entry = changed))
+        .change(move |local| _ = local.members_mut().change(&member, |entry| *entry = changed))
         .await
         .unwrap();
 }

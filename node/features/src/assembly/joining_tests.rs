@@ -317,12 +317,7 @@ async fn orphan_rules(holder: &Host, other: &Host) {
     let (policy, _) = new.edited(&enforcing(), 1, 1);
     let signed = Signed::new(&policy, &SigningKey::generate());
     let trust = holder.certificates.identity.trust.current();
-    holder
-        .agent
-        .handle
-        .change(move |local| local.journal_mut().add_rules(signed, policy, &trust))
-        .await
-        .unwrap();
+    holder.agent.handle.change(move |local| local.add_rules(signed, policy, &trust)).await.unwrap();
 
     reports(&holder.agent, "rules-orphaned").await;
     reports(&other.agent, "rules-unverified").await;

@@ -247,7 +247,7 @@ impl LabelFetcher {
 }
 
 fn set_reader(local: &mut HostState, member: &MemberId, is_reader: bool) {
-    local.journal_mut().members.change(member, |entry| entry.discovery.reads_catalog = is_reader);
+    local.members_mut().change(member, |entry| entry.discovery.reads_catalog = is_reader);
 }
 
 async fn ask(catalog: Arc<Catalog>, host: HostId, question: DescribeMembers) -> SourceAnswer {

@@ -97,7 +97,7 @@ pub(super) async fn listen_for_issuers(certificates: Certificates, handle: Handl
         let issuers = handle.change(|local| local.live_issuers()).await?;
         let issuer = issuers.choose(&mut rand::rng()).cloned();
         if issues || answers(&handle, issuer).await {
-            handle.change(move |local| local.journal_mut().host.issuer_contact.heard_s = Some(now)).await?;
+            handle.change(move |local| local.issuer_contact_mut().heard_s = Some(now)).await?;
         }
     }
 }
@@ -121,7 +121,7 @@ pub(crate) fn update(local: &mut HostState, certificates: &Certificates) {
             (Some(before), None) => end(local, before),
             _ => {}
         }
-        local.journal_mut().host.issuer_contact.grace.clone_from(&period);
+        local.issuer_contact_mut().grace.clone_from(&period);
     }
 
     let applied = period.filter(|_| !certificates.config.tls.strict_expiry);
@@ -176,7 +176,7 @@ fn end(local: &mut HostState, period: &GracePeriod) {
     for (id, host) in &period.hosts {
         if local.gossiped().hosts.get(id).is_some_and(|host| host.liveness.is_up()) {
             tracing::debug!(host = %id, "readmitting a host that has gone on without an issuer");
-            local.journal_mut().host.invitations.readmit(host.key, unix_s());
+            local.invitations_mut().readmit(host.key, unix_s());
         }
     }
 }

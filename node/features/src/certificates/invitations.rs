@@ -175,9 +175,7 @@ async fn withdraw_own(handle: &Handle, asker: &HostId, id: &str) -> Result<(), E
         return Err(Error::not_found(format!("{} has no invitation {id}", handle.host)));
     };
 
-    handle
-        .change(move |local| tracked(local, |local| local.journal_mut().host.invitations.withdraw(&key)))
-        .await?;
+    handle.change(move |local| tracked(local, |local| local.invitations_mut().withdraw(&key))).await?;
     tracing::info!(id, %asker, "withdrew an invitation");
     handle.wait_for_disk(ItemId::Host(ItemFile::INVITATIONS)).await.map_err(lost_at_restart)
 }

@@ -202,7 +202,7 @@ fn check_renewal(
 
     HostNames { local, identity }.claim_name(present.clone(), now)?;
     if now < present.validity.from {
-        local.journal_mut().host.invitations.note_premature(present.key, present.validity);
+        local.invitations_mut().note_premature(present.key, present.validity);
     }
     Ok(())
 }
@@ -218,14 +218,14 @@ async fn follow_view(certificates: Certificates, handle: Handle) -> Result<(), E
             if let Some(now) = accepted_time_s(local)
                 && local.journal.host.invitations.has_obsolete(now)
             {
-                tracked(local, |local| local.journal_mut().host.invitations.forget_obsolete(now));
+                tracked(local, |local| local.invitations_mut().forget_obsolete(now));
             }
 
             let expiry = Some(identity.certificate().validity.to);
             if local.journal.host.invitations.renewable_until != expiry
                 && local.gossiped().issuers().next().is_some()
             {
-                local.journal_mut().host.invitations.renewable_until = expiry;
+                local.invitations_mut().renewable_until = expiry;
             }
         };
         handle.change(store).await?;
@@ -256,7 +256,7 @@ fn invite(
         .with_ephemeral(invitation.ephemeral)
         .with_relay(hints);
     let key = token.key().verifying_key();
-    tracked(local, |local| local.journal_mut().host.invitations.add(key, invitation));
+    tracked(local, |local| local.invitations_mut().add(key, invitation));
     token
 }
 
@@ -281,12 +281,12 @@ fn redeem(local: &mut HostState, identity: &Identity, request: &JoinRequest) -> 
     }
     let (here, now) = (local.here.host.clone(), now_s(local));
     let limit =
-        local.journal_mut().host.invitations.redeem(request, &here, (owner, published), now).map_err(
-            |refusal| match refusal {
+        local.invitations_mut().redeem(request, &here, (owner, published), now).map_err(|refusal| {
+            match refusal {
                 JoinRefused::NameTaken { host, .. } if is_issuers => JoinRefused::IssuersName { host },
                 refusal => refusal,
-            },
-        )?;
+            }
+        })?;
     let place = if is_stand_in(address) { "a remote site".to_owned() } else { address.to_string() };
     let what = format!("{host} at {place} got a certificate by invitation");
     local.events.add(EventKind::HostAdmitted, what);

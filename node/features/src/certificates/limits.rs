@@ -63,7 +63,7 @@ pub(super) async fn revoke_replaced(certificates: &Certificates, handle: &Handle
             tracing::debug!(%host, "cannot revoke a replaced key: {error}");
         }
         if trust.current().revoked().contains_key(&key) && trust.save().is_ok() {
-            handle.change(move |local| local.journal_mut().host.invitations.replaced.remove(&key)).await?;
+            handle.change(move |local| local.invitations_mut().replaced.remove(&key)).await?;
         }
     }
     Ok(())

@@ -34,7 +34,7 @@ impl HostNames<'_> {
 
         let is_ephemeral =
             self.local.gossiped().hosts.get(&host).is_some_and(|host| host.records.host.ephemeral);
-        let invitations = &mut self.local.journal_mut().host.invitations;
+        let invitations = self.local.invitations_mut();
         invitations.set_owner(host.clone(), key, limit, now);
         if is_ephemeral {
             invitations.note_ephemeral(host);
@@ -55,8 +55,8 @@ impl HostNames<'_> {
         });
         let freed: Vec<HostId> = freed.map(|(host, _)| host.clone()).collect();
 
-        freed.into_iter().for_each(|host| self.local.journal_mut().host.invitations.free_name(host));
-        forgotten.iter().for_each(|host| self.local.journal_mut().host.invitations.remove_owner(host));
+        freed.into_iter().for_each(|host| self.local.invitations_mut().free_name(host));
+        forgotten.iter().for_each(|host| self.local.invitations_mut().remove_owner(host));
     }
 
     /// The key that a host's name belongs to. None if the name is free.

@@ -81,7 +81,7 @@ pub(super) fn readmit(local: &mut HostState, identity: &Identity, host: &HostId)
     let what = format!("{host} may renew its expired certificate");
     tracing::info!("{what}");
     local.events.add(EventKind::HostAdmitted, what);
-    Ok(local.journal_mut().host.invitations.readmit(key, unix_s()))
+    Ok(local.invitations_mut().readmit(key, unix_s()))
 }
 
 /// The key of a host that has neither left nor been removed or revoked.

@@ -18,7 +18,7 @@ const LAST_SEEN_PRECISION_S: u64 = 3600;
 /// Returns the gate's key.
 pub(super) fn insert(local: &mut HostState, guest: Guest) -> PublicKey {
     tracked(local, |local| {
-        let stored = &mut local.journal_mut().host.guest_book;
+        let stored = local.guest_book_mut();
         let book = stored.get_or_insert_with(|| {
             Arc::new(GuestBook { key: PrivateKey::generate(), guests: BTreeMap::new() })
         });
@@ -29,7 +29,7 @@ pub(super) fn insert(local: &mut HostState, guest: Guest) -> PublicKey {
 
 /// Returns whether the guest existed.
 pub(super) fn remove(local: &mut HostState, name: &ProcessType) -> bool {
-    tracked(local, |local| local.journal_mut().host.remove_guest(name))
+    tracked(local, |local| local.remove_guest(name))
 }
 
 /// Whether [`update`] would change a guest at this time.
@@ -51,7 +51,7 @@ pub(super) fn update(local: &mut HostState, sightings: &BTreeMap<String, GuestSi
         return;
     }
 
-    let Some(book) = &mut local.journal_mut().host.guest_book else { return };
+    let Some(book) = local.guest_book_mut() else { return };
     let mut expired = Vec::new();
     for guest in Arc::make_mut(book).guests.values_mut() {
         if is_newly_expired(guest, trusted_s) {

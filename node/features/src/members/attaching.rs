@@ -254,7 +254,7 @@ fn mark_ready(
 ) -> Result<Entry, Error> {
     let was_joining = local.journal.get(member).is_some_and(|e| e.state == MemberState::Joining);
     let has_refused_ipv6 = local.kernel().without_ipv6.contains(member);
-    let entry = local.journal_mut().members.change(member, |e| {
+    let entry = local.members_mut().change(member, |e| {
         if e.is_identified() {
             e.state = MemberState::Ready;
         }

@@ -96,7 +96,7 @@ async fn build_groups(
         let members = Vec::from_iter(group.iter().map(|waiting| waiting.member.clone()));
         let released = handle.change_kernel(move |local| {
             for member in &members {
-                local.journal_mut().members.mark_durable(member);
+                local.members_mut().mark_durable(member);
             }
         });
         let ((), revision) = released.await.ok()?;

@@ -22,13 +22,12 @@ pub(super) fn check(journal: &Journal) -> Result<Option<String>, Error> {
 
 /// Adds a member that has passed the [`check`].
 pub(super) fn insert(local: &mut HostState, entry: Entry) {
-    let now = local.now;
     if local.journal.all().count() >= MEMBERS_MAX
-        && local.journal_mut().end_one_cool_down(entry.network, entry.stable_name(), now)
+        && local.end_one_cool_down(entry.network, entry.stable_name())
     {
         tracing::debug!(container = entry.container, "ended a cool-down early, because this host is full");
     }
-    local.journal_mut().members.insert(entry);
+    local.members_mut().insert(entry);
 }
 
 pub(super) fn finding(journal: &Journal, here: &HostId) -> Option<Finding> {

@@ -294,7 +294,7 @@ async fn publish(handle: &Handle, entries: &[Entry], drained: bool) -> Result<Co
 }
 
 fn set_drained(local: &mut HostState, member: &MemberId, drained: bool) {
-    local.journal_mut().members.change(member, |entry| {
+    local.members_mut().change(member, |entry| {
         entry.discovery.drained = drained;
         if !drained {
             entry.discovery.stopping = false;

@@ -140,7 +140,7 @@ impl KeyRotation {
             )));
         }
         let now_ms = local.events.now_ms();
-        local.journal_mut().members.replace_key(member, key, now_ms);
+        local.members_mut().replace_key(member, key, now_ms);
         self.lock().insert(member.clone(), None);
         Ok(())
     }
@@ -155,7 +155,7 @@ impl KeyRotation {
                     *revision.get_or_insert(current) <= status.revision && !status.failed.contains_key(member)
                 };
                 for (member, _) in keys.lock().extract_if(.., is_installed) {
-                    let Some(entry) = local.journal_mut().members.publish_key(&member) else { continue };
+                    let Some(entry) = local.members_mut().publish_key(&member) else { continue };
                     let what = format!(
                         "{} in {}: new WireGuard key {:?}",
                         entry.container,

@@ -64,7 +64,7 @@ impl Starts {
         if reports_start_and_stop(&ReachableNames::of(local), local.view(), entry)
             && self.0.send(entry.clone()).is_ok()
         {
-            local.journal_mut().members.set_silent(&entry.member, true);
+            local.members_mut().set_silent(&entry.member, true);
         }
     }
 }
@@ -111,7 +111,7 @@ async fn wait_for_listener<K: Kernel>(
             Finding::warning("listeners-unknown", &handle.host, what, fix)
         }));
     }
-    let _ = handle.change(move |local| local.journal_mut().members.set_silent(&entry.member, false)).await;
+    let _ = handle.change(move |local| local.members_mut().set_silent(&entry.member, false)).await;
 }
 
 /// The listeners of a container's own programs. Docker's and warren's name servers have other loopback addresses.

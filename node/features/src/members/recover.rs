@@ -204,7 +204,7 @@ impl<K: Kernel> Recovery<K> {
             tracing::warn!("{what}");
             local.events.add(EventKind::MemberRecovered, what);
             let until = local.now + local.settings.cool_down;
-            local.journal_mut().members.restore_entry(entry, until);
+            local.members_mut().restore_entry(entry, until);
         }
     }
 

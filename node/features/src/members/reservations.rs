@@ -173,7 +173,7 @@ fn identified(local: &mut HostState, entry: &Entry, spec: MemberSpec, attempt: &
 pub(super) fn interface_moved(local: &mut HostState, joined: Entry, ipv6: bool) {
     let address6 = local.ipv6_address(joined.network, joined.address, ipv6);
     let Entry { netns, inode, ifname, endpoint, .. } = joined;
-    local.journal_mut().members.change(&joined.member, |e| {
+    local.members_mut().change(&joined.member, |e| {
         if e.is_awaiting_runtime() {
             (e.netns, e.inode, e.ifname) = (netns, inode, ifname);
             (e.endpoint, e.address6, e.ipv6) = (endpoint, address6, ipv6);

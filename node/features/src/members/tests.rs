@@ -95,7 +95,7 @@ async fn a_deferred_change_reaches_the_snapshot_with_the_next_tick() {
     let (entry, _) = agent.members.clone().attach(call(&kernel, NetworkId::random(), "old")).await.unwrap();
     sleep(Duration::from_millis(300_500)).await;
     let rename = move |local: &mut HostState| {
-        local.journal_mut().members.change(&entry.member, |entry| entry.container = "new".into());
+        local.members_mut().change(&entry.member, |entry| entry.container = "new".into());
         local.defer_update();
     };
     agent.handle.change(rename).await.unwrap();

@@ -70,7 +70,7 @@ impl Succession {
         }
         if local.is_joined() {
             // A withdrawn guest or forward on an old disk would bring its removed network back.
-            if local.journal.has_compared_access {
+            if local.run().has_compared_access {
                 apply_removals(local);
             }
             self.adopt_orphans(local);
@@ -183,8 +183,8 @@ pub(super) fn inherit(local: &mut HostState, network: NetworkId, record: Network
     }
 
     tracing::info!(%network, name = ?record.name, "keeping a network that this host has not created");
-    local.journal_mut().create_network(network, record);
-    local.journal_mut().host.inherited.insert(network);
+    local.networks_mut().create(network, record);
+    local.networks_mut().set_inherited(network, true);
 }
 
 /// Leaves each inherited network to its creator, or to an heir with a lower name, once that host has its latest settings.
@@ -202,7 +202,7 @@ fn hand_back(local: &mut HostState) {
 
         if has_better_keeper && local.gossiped().is_conclusive() {
             tracing::debug!(%network, "another host keeps the network again");
-            local.journal_mut().stop_keeping(network);
+            local.networks_mut().stop_keeping(network);
         }
     }
 }
@@ -220,7 +220,7 @@ fn apply_removals(local: &mut HostState) {
         let is_needed = journal.has_created(network) && check_unused_here(local, &network.into()).is_err();
 
         if is_used || is_needed || kept.is_some_and(|record| record.counter != removed) {
-            local.journal_mut().announce_removals().networks.undo(network);
+            local.announce_removals().networks.undo(network);
             // The removal has crossed an attach, and its keepers may have let go.
             if let Some(record) =
                 local.resources().ledger.networks.get(network).filter(|record| record.counter == removed)
@@ -229,7 +229,7 @@ fn apply_removals(local: &mut HostState) {
             }
         } else if kept.is_some() {
             tracing::info!(%network, "another host has removed a network that this one kept");
-            local.journal_mut().follow_removal(network);
+            local.networks_mut().follow_removal(network);
         }
     }
 }

@@ -62,10 +62,10 @@ pub(super) fn create_network(
 
     report_creation(local, &written, &record);
     if has_removal(local.view(), &local.journal, network) {
-        local.journal_mut().announce_removals().networks.undo(network);
+        local.announce_removals().networks.undo(network);
     }
-    local.journal_mut().host.inherited.remove(&network);
-    local.journal_mut().create_network(network, record.clone());
+    local.networks_mut().set_inherited(network, false);
+    local.networks_mut().create(network, record.clone());
     Ok(record)
 }
 
@@ -231,7 +231,7 @@ fn replace_network_record(local: &mut HostState, network: NetworkId, record: &Ne
     }
 
     if local.journal.created_networks().contains_key(&network) {
-        local.journal_mut().create_network(network, record.clone());
+        local.networks_mut().create(network, record.clone());
     } else if !reaches_keeper && has_keeper(local.view(), network) {
         // The keeper would miss this change.
         inherit(local, network, record.clone());

@@ -61,9 +61,7 @@ async fn ask_keeper(handle: &Handle, keeper: &HostId, request: &DropNetwork) -> 
             dropped.await;
         }
         Ok(Err(reason)) => {
-            handle
-                .change(move |local| local.journal_mut().announce_removals().networks.undo(network))
-                .await?;
+            handle.change(move |local| local.announce_removals().networks.undo(network)).await?;
             let written = handle.snapshot().networks.written(network);
             handle
                 .record(
@@ -90,7 +88,7 @@ pub(super) async fn answer(handle: Handle, _: HostId, request: DropNetwork) -> O
         }
 
         if local.journal.created_networks().get(&network).is_some_and(|record| record.counter == counter) {
-            local.journal_mut().follow_removal(network);
+            local.networks_mut().follow_removal(network);
         }
         Ok(())
     });
@@ -105,7 +103,7 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
     check_empty(local, written)?;
 
     // A program may remove a network on each host on which it has created it.
-    let was_created_here = local.journal_mut().take_removed_elsewhere(network);
+    let was_created_here = local.networks_mut().take_removed_elsewhere(network);
     let Some(record) = local.resources().ledger.networks.get(network) else {
         return if was_created_here { Ok(None) } else { Err(not_found(written)) };
     };
@@ -121,7 +119,7 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
         let what =
             format!("{written}: this host no longer keeps it, but it stays on {}", some_names(&creators));
         local.events.add(EventKind::NetworkChanged, what);
-        local.journal_mut().stop_keeping(network);
+        local.networks_mut().stop_keeping(network);
         return Ok(Some(record.counter));
     }
 
@@ -130,8 +128,8 @@ fn remove_network(local: &mut HostState, written: &IdOrName<NetworkId>) -> Resul
     }
 
     // The network disappears when its keepers have dropped it, and its last addresses have cooled down.
-    local.journal_mut().announce_removals().networks.add(network, record.counter);
-    local.journal_mut().remove_network(network);
+    local.announce_removals().networks.add(network, record.counter);
+    local.networks_mut().remove(network);
     Ok(Some(record.counter))
 }
 
@@ -156,18 +154,21 @@ pub fn remove_if_unused(local: &mut HostState, network: NetworkId) {
         report_removal(local, network);
     }
     if has_only_settings {
-        local.journal_mut().stop_keeping(network);
+        local.networks_mut().stop_keeping(network);
     }
     let claim = record.map_or(0, |record| record.counter);
-    local.journal_mut().announce_removals().networks.add(network, claim);
+    local.announce_removals().networks.add(network, claim);
 }
 
 /// Stops publishing removals of networks that are in use again.
 pub(super) fn expire_removed_networks(local: &mut HostState) {
-    let in_use: Vec<NetworkId> =
-        local.journal.removed_networks().filter(|network| local.view().is_in_use(*network)).collect();
+    let in_use: Vec<NetworkId> = local
+        .run()
+        .removed_networks(&local.journal.host)
+        .filter(|network| local.view().is_in_use(*network))
+        .collect();
     for network in &in_use {
-        local.journal_mut().drop_removed_network(*network);
+        local.networks_mut().stop_publishing_removal(*network);
     }
 }
 

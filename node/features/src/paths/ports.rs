@@ -179,7 +179,7 @@ fn choose_carrier(local: &mut HostState, id: HostId, probe: PortProbe) -> Option
         };
         tracing::info!("{what}");
         local.events.add(EventKind::PathChanged, what);
-        let vxlan = &mut local.journal_mut().host.paths.vxlan;
+        let vxlan = &mut local.paths_mut().vxlan;
         vxlan.retain(|other, _| *other != id && view.hosts.contains_key(other));
         vxlan.extend((passes == is_remote_pair).then_some((id, passes)));
     }

@@ -144,7 +144,7 @@ fn adopt(local: &mut HostState, view: Arc<View>) -> Result<(), Error> {
     // Restore the host removals that this host published earlier, in case its journal was lost.
     let removed = local.own_host().map(|own| own.records.host.removed_hosts.clone());
     for (node_id, generation) in removed.into_iter().flatten() {
-        local.journal_mut().host.removed_hosts.insert(node_id, generation);
+        local.removed_hosts_mut().insert(node_id, generation);
     }
     Ok(())
 }

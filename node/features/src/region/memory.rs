@@ -70,7 +70,7 @@ impl HostHistory {
                 continue;
             };
             if local.journal.region.absent.get(change.host) != Some(&host) {
-                Arc::make_mut(&mut local.journal_mut().region.absent).insert(change.host.clone(), host);
+                local.absent_hosts_mut().insert(change.host.clone(), host);
             }
         }
     }
@@ -81,7 +81,7 @@ impl HostHistory {
             let Some(host) = view.hosts.get(id).filter(|host| !host.records.host.ephemeral) else { continue };
             let removed = &local.journal.region.removals.hosts;
             if removed.get(id) < Some(host.generation) && !removed.knows(id, host.generation) {
-                local.journal_mut().region.removals.hosts.add(id.clone(), host.generation);
+                local.removals_mut().hosts.add(id.clone(), host.generation);
             }
         }
     }
@@ -104,7 +104,7 @@ impl HostHistory {
                 || local.now >= since + 2 * local.settings.timings.detection
             {
                 tracing::debug!(host = %id, "a removed host is back");
-                local.journal_mut().region.removals.hosts.undo(id.clone());
+                local.removals_mut().hosts.undo(id.clone());
             } else {
                 alive_since.insert(id.clone(), since);
             }
@@ -132,13 +132,12 @@ fn drop_absent(local: &mut HostState, identity: &Identity) {
             continue;
         }
 
-        Arc::make_mut(&mut local.journal_mut().region.absent).remove(id);
-        let items = &mut local.journal_mut().host;
+        local.absent_hosts_mut().remove(id);
         if !is_back && (is_removed || is_old) {
-            items.paths.called.remove(id);
+            local.paths_mut().called.remove(id);
             // An issuer's name stays taken until its key is revoked.
-            if !host.issues && items.invitations.owner(id) == Some(&host.key) {
-                items.invitations.free_name(id.clone());
+            if !host.issues && local.journal.host.invitations.owner(id) == Some(&host.key) {
+                local.invitations_mut().free_name(id.clone());
             }
         }
     }

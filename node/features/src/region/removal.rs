@@ -60,11 +60,11 @@ pub(super) fn remove_host(
 
     let members = known.records.members.len();
     tracing::warn!(%host, members, "removing a dead host");
-    local.journal_mut().announce_removals().hosts.add(host.clone(), known.generation);
+    local.announce_removals().hosts.add(host.clone(), known.generation);
 
     // The record is faster than the list of removals, and older agents know only the record. One place stays free for
     // this host's own departure.
-    let published = &mut local.journal_mut().host.removed_hosts;
+    let published = local.removed_hosts_mut();
     while published.len() + 1 >= REMOVED_HOSTS_MAX {
         published.pop_first();
     }
@@ -85,11 +85,11 @@ fn remove_forgotten(local: &mut HostState, identity: &Identity, host: &HostId) -
     }
 
     if let Some(absent) = absent {
-        local.journal_mut().announce_removals().hosts.add(host.clone(), absent.generation);
+        local.announce_removals().hosts.add(host.clone(), absent.generation);
         local.events.add(EventKind::HostRemoved, format!("absent host {host} removed"));
     }
     if frees_name {
-        local.journal_mut().host.invitations.free_name(host.clone());
+        local.invitations_mut().free_name(host.clone());
     }
     Ok(())
 }
@@ -115,6 +115,6 @@ pub(super) fn expire_removed_hosts(local: &mut HostState, is_leaving: bool) {
     let expired = removals.filter(|(node_id, newest)| !is_needed(node_id, **newest));
     let expired: Vec<String> = expired.map(|(node_id, _)| node_id.clone()).collect();
     for node_id in &expired {
-        local.journal_mut().host.removed_hosts.remove(node_id);
+        local.removed_hosts_mut().remove(node_id);
     }
 }

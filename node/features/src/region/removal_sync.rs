@@ -97,6 +97,6 @@ async fn keep_fetching(handle: Handle) -> Result<(), Error> {
 fn merge(local: &mut HostState, removals: &Removals) {
     let merged = local.journal.region.removals.merged(removals);
     if merged != local.journal.region.removals {
-        local.journal_mut().region.removals = merged;
+        *local.removals_mut() = merged;
     }
 }

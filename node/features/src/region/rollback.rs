@@ -29,9 +29,9 @@ fn restore_network(local: &mut HostState, network: NetworkId, published: Network
     let Some(stored) = local.journal.created_networks().get(&network) else {
         if local.journal.region.removals.networks.get(&network) != Some(published.counter) {
             tracing::warn!(%network, name = ?published.name, "this host's disk lacks a network that it has kept");
-            local.journal_mut().create_network(network, published);
+            local.networks_mut().create(network, published);
             if !is_creator {
-                local.journal_mut().host.inherited.insert(network);
+                local.networks_mut().set_inherited(network, true);
             }
         }
         return;
@@ -42,7 +42,7 @@ fn restore_network(local: &mut HostState, network: NetworkId, published: Network
     let latest = if was_created_again { published } else { with_settings_of(stored.clone(), &published) };
     if latest != *stored {
         tracing::warn!(%network, name = ?latest.name, "this host's disk lacks the latest settings of a network");
-        local.journal_mut().create_network(network, latest);
+        local.networks_mut().create(network, latest);
     }
 }
 

@@ -120,9 +120,9 @@ impl DenialCollector {
             handle
                 .change(move |local| {
                     let now_ms = local.events.now_ms();
-                    local.journal_mut().host.denials.add(network, traffic, now_ms);
+                    local.denials_mut().add(network, traffic, now_ms);
                     if is_full {
-                        local.journal_mut().host.denials.note_overflow(network, now_ms);
+                        local.denials_mut().note_overflow(network, now_ms);
                     }
                 })
                 .await?;
@@ -156,7 +156,7 @@ fn age(local: &mut HostState) {
 
     let aged = local.journal.host.denials.aged(local.events.now_ms());
     if aged != local.journal.host.denials {
-        local.journal_mut().host.denials = aged;
+        *local.denials_mut() = aged;
     }
 }
 

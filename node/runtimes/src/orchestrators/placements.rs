@@ -111,7 +111,7 @@ async fn apply(handle: &Handle, entry: &Entry, state: PlacementState) {
 async fn change(handle: &Handle, member: &MemberId, change: impl FnOnce(&mut Entry) + Send + 'static) {
     let member = member.clone();
     // This fails only while the agent stops.
-    let _ = handle.change(move |local| _ = local.journal_mut().members.change(&member, change)).await;
+    let _ = handle.change(move |local| _ = local.members_mut().change(&member, change)).await;
 }
 
 /// Gives a pod of a StatefulSet its number if it had to start without. After a forced deletion, its predecessor still runs.

@@ -53,7 +53,7 @@ impl HostState {
         for network in changed.of_host(&journal) {
             let Some(old) = journal.created_networks().get(&network) else { continue };
             let Some(new) = self.other_winner(network, old) else { continue };
-            self.journal_mut().create_network(network, new);
+            self.networks_mut().create(network, new);
             outdated.insert(network, old);
         }
 
@@ -64,7 +64,7 @@ impl HostState {
             } else if !has_lost_claim(&entry.claim, &new) {
                 continue;
             }
-            self.journal_mut().members.set_claim(&entry.member, new);
+            self.members_mut().set_claim(&entry.member, new);
         }
 
         for (network, old) in outdated {

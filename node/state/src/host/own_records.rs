@@ -103,9 +103,9 @@ impl HostState {
             ephemeral: self.settings.is_ephemeral,
             issues: self.facts.issues,
             links: self.here.links.is_on.then(|| relay.with_learned(&journal.host.paths.reached_at)),
-            removed_networks: journal.removed_networks().collect(),
+            removed_networks: self.run.removed_networks(&journal.host).collect(),
             removed_hosts: journal.host.removed_hosts.clone(),
-            removals: Some(journal.removal_changes()),
+            removals: Some(self.run.removal_changes),
             rules: journal.region.rules.digest(),
             ..HostRecord::new(self.here.host.clone(), self.settings.vtep, self.here.underlay_mtu)
         }

@@ -185,7 +185,7 @@ impl HostState {
         let gone: Vec<MemberId> =
             released.filter(|member| !self.kernel.failed.contains_key(member)).cloned().collect();
         for member in &gone {
-            self.journal_mut().members.mark_torn_down(member);
+            self.members_mut().mark_torn_down(member);
         }
     }
 

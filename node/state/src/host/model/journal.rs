@@ -7,31 +7,26 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use gossip::id::{MemberId, NetworkId};
-use gossip::record::{MemberState, NetworkRecord, REMOVED_NETWORKS_MAX};
+use gossip::record::{MemberState, NetworkRecord};
 use gossip::{MapChange, SharedMap};
 use tokio::time::Instant;
 
-use super::{Entry, HostItems, Item, ItemId, OwnMembers, RegionItems, Removals, RuntimeEndpoint};
+use super::{Entry, HostItems, Item, ItemId, OwnMembers, RegionItems, RuntimeEndpoint};
 
-/// What this host has on disk.
+/// What this host has on disk. Copies are cheap, and share the parts that have not changed.
 #[derive(Debug, Default, Clone)]
 pub struct Journal {
     /// This host's members.
     pub members: OwnMembers,
     /// Networks that were created on this host. They exist even without members.
-    created: SharedMap<NetworkId, NetworkRecord>,
-    /// Networks that were removed through this host, the latest first. This list is not saved to disk.
-    removed_networks: Vec<NetworkId>,
-    /// How often this run of the agent has changed the region's removals.
-    removal_changes: u16,
-    /// Whether this run of the agent has tried to compare its access list with the region's copy.
-    pub has_compared_access: bool,
+    pub(super) created: SharedMap<NetworkId, NetworkRecord>,
     /// What belongs to the host as a whole.
-    pub host: HostItems,
+    pub host: Arc<HostItems>,
     /// Its copy of what belongs to the whole region.
-    pub region: RegionItems,
+    pub region: Arc<RegionItems>,
 }
 
 /// Most readers want the members.
@@ -55,6 +50,16 @@ impl Journal {
             journal.members.restore_entry(entry, cool_down_end);
         }
         journal
+    }
+
+    /// The host's items, for a change that the journal's copies do not see.
+    pub fn host_mut(&mut self) -> &mut HostItems {
+        Arc::make_mut(&mut self.host)
+    }
+
+    /// The same for the region's items.
+    pub fn region_mut(&mut self) -> &mut RegionItems {
+        Arc::make_mut(&mut self.region)
     }
 
     /// The address that this name had last, with the released member if the address is still cooling down.
@@ -97,7 +102,7 @@ impl Journal {
         for entry in &released {
             self.members.remove(&entry.member);
             if let Some(name) = entry.stable_name() {
-                self.host.former_addresses.insert(entry.network, name, entry.address);
+                self.host_mut().former_addresses.insert(entry.network, name, entry.address);
             }
         }
     }
@@ -112,68 +117,9 @@ impl Journal {
         &self.created
     }
 
-    /// Adds a network that was created on this host, or replaces its record.
-    pub fn create_network(&mut self, network: NetworkId, record: NetworkRecord) {
-        self.drop_removed_network(network);
-        self.created.insert(network, record);
-    }
-
-    /// Removes a network that was created on this host. Returns false if it was not created here. The network continues
-    /// to exist as long as it has members.
-    pub fn remove_network(&mut self, network: NetworkId) -> bool {
-        self.drop_removed_network(network);
-        self.removed_networks.insert(0, network);
-        self.removed_networks.truncate(REMOVED_NETWORKS_MAX);
-        self.stop_keeping(network)
-    }
-
-    /// Stops keeping a network, without telling the runtimes to remove it. Returns false if it was not kept here.
-    pub fn stop_keeping(&mut self, network: NetworkId) -> bool {
-        self.host.inherited.remove(&network);
-        self.created.remove(&network)
-    }
-
-    /// Stops keeping a network that another host has removed.
-    pub fn follow_removal(&mut self, network: NetworkId) {
-        if self.has_created(network) {
-            self.host.removed_elsewhere.insert(0, network);
-            self.host.removed_elsewhere.truncate(super::removals::REMOVALS_MAX);
-        }
-        self.stop_keeping(network);
-    }
-
-    /// Whether a network was created here and removed through another host. True only once for each removal.
-    pub fn take_removed_elsewhere(&mut self, network: NetworkId) -> bool {
-        self.host.removed_elsewhere.extract_if(.., |removed| *removed == network).count() > 0
-    }
-
     /// Whether a network was created on this host, and not only inherited.
     pub fn has_created(&self, network: NetworkId) -> bool {
         self.created.contains_key(&network) && !self.host.inherited.contains(&network)
-    }
-
-    /// The networks most recently removed through this host, limited to the number that fit in the host's record.
-    pub fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {
-        self.removed_networks
-            .iter()
-            .copied()
-            .take(REMOVED_NETWORKS_MAX.saturating_sub(self.host.removed_hosts.len()))
-    }
-
-    /// The region's removals, for a change that other hosts have to fetch.
-    pub fn announce_removals(&mut self) -> &mut Removals {
-        self.removal_changes = self.removal_changes.checked_add(1).unwrap_or(1);
-        &mut self.region.removals
-    }
-
-    /// A number that changes with each call of [`announce_removals`](Self::announce_removals); 0 before the first.
-    pub fn removal_changes(&self) -> u16 {
-        self.removal_changes
-    }
-
-    /// Stops publishing that a network was removed.
-    pub fn drop_removed_network(&mut self, network: NetworkId) {
-        self.removed_networks.retain(|removed| *removed != network);
     }
 
     /// This host's record of a network. A released member's copy may be outdated, so it is used only if the network has
@@ -228,10 +174,8 @@ impl Journal {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::host::model::ItemFile;
+    use crate::host::model::{ItemFile, KeptNetworks, RunFlags};
     use crate::host::projection;
     use crate::host::projection::fixtures::{entry, pn};
 
@@ -329,24 +273,26 @@ mod tests {
     fn a_created_network_exists_without_a_member() {
         let mut journal = Journal::default();
         let claim = entry(1, MemberState::Ready).claim;
-        journal.create_network(pn(), claim.clone());
+        let mut run = RunFlags::default();
+        KeptNetworks::new(&mut journal, &mut run).create(pn(), claim.clone());
         assert_eq!(journal.networks_changed_since(&Journal::default()), BTreeSet::from([pn()]));
         assert_eq!(journal.network_records(), BTreeMap::from([(pn(), claim)]));
-        assert!(journal.remove_network(pn()) && !journal.remove_network(pn()));
+        let mut kept = KeptNetworks::new(&mut journal, &mut run);
+        assert!(kept.remove(pn()) && !kept.remove(pn()));
         assert!(journal.network_records().is_empty() && journal.networks().is_empty());
     }
 
     #[test]
     fn removed_hosts_are_stored_until_the_last_one_is_dropped() {
         let mut journal = Journal::default();
-        journal.host.removed_hosts.insert("dead".into(), 7);
+        journal.host_mut().removed_hosts.insert("dead".into(), 7);
         let (changed, removed) = journal.diff(&BTreeMap::new());
         let item =
             Item::Host(ItemFile::REMOVED_HOSTS, Arc::new(BTreeMap::from([("dead".to_owned(), 7_u64)])));
         assert_eq!((changed, removed), (vec![item.clone()], vec![]));
         let stored = BTreeMap::from([(item.id(), item)]);
         assert_eq!(journal.diff(&stored), (vec![], vec![]));
-        journal.host.removed_hosts.remove("dead");
+        journal.host_mut().removed_hosts.remove("dead");
         assert_eq!(journal.diff(&stored), (vec![], vec![ItemId::Host(ItemFile::REMOVED_HOSTS)]));
     }
 }
