@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use gossip::record::MemberState;
 use node_state::host::Event;
-use node_state::host::model::{Item, ItemFile, ItemId, Journal};
+use node_state::host::model::{Item, ItemFile, ItemId, ItemWrites, Journal};
 use node_state::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -66,8 +66,8 @@ struct BusyFiles {
 
 impl BusyFiles {
     /// Spends the item's budget, or postpones the item.
-    fn may_write(&mut self, item: &Item) -> bool {
-        let Item::Host(file, content) = item else { return true };
+    fn may_write(&mut self, item: Option<&Item>) -> bool {
+        let Some(Item::Host(file, content)) = item else { return true };
         if !ItemFile::BUSY.contains(file) {
             return true;
         }
@@ -82,7 +82,7 @@ impl BusyFiles {
     }
 }
 
-/// Whenever the journal changes, writes the items that differ from `stored`. Retries after an error. Writes
+/// Writes the items that differ from `stored`, and then each change of the journal. Retries after an error. Writes
 /// what it has postponed when the writer is dropped.
 pub(super) async fn persist<S: Store>(
     store: S,
@@ -94,6 +94,9 @@ pub(super) async fn persist<S: Store>(
     let mut backoff = BACKOFF.0;
     let mut retry: Option<Instant> = None;
     let mut busy_files = BusyFiles::default();
+    let mut last: Option<Arc<Journal>> = None;
+    // What has failed or was postponed.
+    let mut unwritten = ItemWrites::new();
     loop {
         let due = retry.into_iter().chain(busy_files.due).min();
         let is_last = tokio::select! {
@@ -105,10 +108,19 @@ pub(super) async fn persist<S: Store>(
         }
 
         let JournalRevision { revision, journal } = journals.borrow_and_update().clone();
-        let (mut changed, gone) = journal.diff(&stored);
+        unwritten.extend(match last.replace(journal.clone()) {
+            Some(last) => journal.writes_since(&last),
+            None => journal.writes_over(std::mem::take(&mut stored)),
+        });
+
         busy_files.due = None;
-        changed.retain(|item| is_last || busy_files.may_write(item));
-        let failed = write(&store, &mut stored, changed, gone).await;
+        let mut writes = ItemWrites::from_iter(
+            unwritten.extract_if(.., |_, item| is_last || busy_files.may_write(item.as_ref())),
+        );
+        let failed = write(&store, &writes).await;
+        writes.retain(|id, _| failed.contains_key(id));
+        unwritten.append(&mut writes);
+
         if failed != status.borrow().failed {
             for (id, error) in &failed {
                 tracing::error!("failed to write {id} to the journal, will retry: {error}");
@@ -142,45 +154,30 @@ pub(super) async fn save_events<S: Store>(store: S, mut logs: watch::Receiver<Ar
     }
 }
 
-/// Makes one attempt to write the changed items. Returns the items that could not be written.
-async fn write<S: Store>(
-    store: &S,
-    stored: &mut BTreeMap<ItemId, Item>,
-    changed: Vec<Item>,
-    gone: Vec<ItemId>,
-) -> BTreeMap<ItemId, String> {
+/// Makes one attempt to write. Returns the items that could not be written.
+async fn write<S: Store>(store: &S, writes: &ItemWrites) -> BTreeMap<ItemId, String> {
     // A list that is ahead of the rules after a crash would mean that they are lost.
-    let (changed_last, changed) =
-        changed.into_iter().partition(|item| item.id() == ItemId::Host(ItemFile::ENFORCED));
-    let mut failed = write_together(store, stored, changed, gone).await;
-    failed.extend(write_together(store, stored, changed_last, Vec::new()).await);
+    let (last, first): (Vec<_>, Vec<_>) =
+        writes.iter().partition(|(id, item)| **id == ItemId::Host(ItemFile::ENFORCED) && item.is_some());
+
+    let mut failed = BTreeMap::new();
+    for group in [first, last] {
+        // Run concurrently: syncing many files takes about as long as syncing one.
+        let outcomes = join_all(group.iter().map(|(id, item)| write_one(store, id, item.as_ref()))).await;
+        for ((id, _), outcome) in group.into_iter().zip(outcomes) {
+            if let Err(error) = outcome {
+                failed.insert(id.clone(), error.to_string());
+            }
+        }
+    }
     failed
 }
 
-async fn write_together<S: Store>(
-    store: &S,
-    stored: &mut BTreeMap<ItemId, Item>,
-    changed: Vec<Item>,
-    gone: Vec<ItemId>,
-) -> BTreeMap<ItemId, String> {
-    // Run concurrently: syncing many files takes about as long as syncing one.
-    let removed = join_all(gone.iter().map(|id| store.remove(id)));
-    let put = join_all(changed.iter().map(|item| put(store, item)));
-    let (removed, put) = tokio::join!(removed, put);
-    let mut failed = BTreeMap::new();
-    for (id, outcome) in gone.into_iter().zip(removed) {
-        match outcome {
-            Ok(()) => _ = stored.remove(&id),
-            Err(error) => _ = failed.insert(id, error.to_string()),
-        }
+async fn write_one<S: Store>(store: &S, id: &ItemId, item: Option<&Item>) -> std::io::Result<()> {
+    match item {
+        Some(item) => put(store, item).await,
+        None => store.remove(id).await,
     }
-    for (item, outcome) in changed.into_iter().zip(put) {
-        match outcome {
-            Ok(()) => _ = stored.insert(item.id(), item),
-            Err(error) => _ = failed.insert(item.id(), error.to_string()),
-        }
-    }
-    failed
 }
 
 /// Writes an item. If a released member cannot be written, as on a full disk, its entry is deleted instead. A restart

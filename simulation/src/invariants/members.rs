@@ -153,16 +153,15 @@ fn check_kernel(
 pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
     for (_, host, state) in cluster.agents() {
         let stored = host.store.items();
-        let (mut changed, removed) = state.journal.diff(&stored);
+        let mut writes = state.journal.writes_over(stored.clone());
         // On a full disk, the agent deletes the entry of a released member instead of writing it, and cannot create the
         // file of former addresses.
         let may_be_missing = |item: &Item| match item {
             Item::Member(entry) => host.disk_was_full && entry.state == MemberState::Released,
             item => host.disk_is_full && matches!(item, Item::Host(ItemFile::FORMER_ADDRESSES, _)),
         };
-        changed.retain(|item| !may_be_missing(item) || stored.contains_key(&item.id()));
-        let is_written = changed.is_empty() && removed.is_empty();
-        ensure!(is_written, "{} has yet to write {changed:?} and remove {removed:?}", host.label());
+        writes.retain(|id, item| !item.as_ref().is_some_and(may_be_missing) || stored.contains_key(id));
+        ensure!(writes.is_empty(), "{} has yet to write or remove {writes:?}", host.label());
         let unpublished = &state.unpublished;
         ensure!(unpublished.is_empty(), "{} has not published {unpublished:?}", host.label());
     }

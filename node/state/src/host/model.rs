@@ -27,7 +27,7 @@ pub use grace::{FamiliarHost, GracePeriod, IssuerContact};
 pub use guest::{Guest, GuestBook, GuestNetwork};
 pub use inventory::{Inventories, Inventory, LabelHashes, RuntimeLabels};
 pub use invitations::{INVITATION_LIFETIME_MAX, Invitations, OpenInvitation, invitation_id};
-pub use item::{HostItem, HostItems, Item, ItemFile, ItemId, RegionItems};
+pub use item::{HostItem, HostItems, Item, ItemFile, ItemId, ItemWrites, RegionItems};
 pub use journal::Journal;
 pub use kept_networks::KeptNetworks;
 pub use own_members::{OwnMember, OwnMembers};

@@ -214,8 +214,8 @@ pub async fn rules_that_miss_a_host(mut cluster: Cluster) -> anyhow::Result<()> 
     use_tables(&mut cluster).await;
     cluster.falsify(1, |state| Arc::make_mut(&mut state.journal).region = before.region.clone()).await;
     let host = &cluster.hosts[1];
-    let (_, rules) = host.agent_state().unwrap().journal.diff(&host.store.items());
-    for item in rules {
+    let writes = host.agent_state().unwrap().journal.writes_over(host.store.items());
+    for (item, _) in writes.into_iter().filter(|(_, content)| content.is_none()) {
         host.store.remove(&item).await.unwrap();
     }
     check(&mut cluster)

@@ -233,6 +233,9 @@ impl PartialEq for dyn HostItem {
     }
 }
 
+/// The new content of each item that differs from what a store has. None removes the item.
+pub type ItemWrites = BTreeMap<ItemId, Option<Item>>;
+
 /// Identifies an [`Item`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ItemId {

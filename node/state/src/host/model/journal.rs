@@ -14,7 +14,9 @@ use gossip::record::{MemberState, NetworkRecord};
 use gossip::{MapChange, SharedMap};
 use tokio::time::Instant;
 
-use super::{Entry, HostItems, Item, ItemId, OwnMembers, RegionItems, RuntimeEndpoint};
+use super::{
+    Entry, HostItems, Item, ItemId, ItemWrites, OwnMember, OwnMembers, RegionItems, RuntimeEndpoint,
+};
 
 /// What this host has on disk. Copies are cheap, and share the parts that have not changed.
 #[derive(Debug, Default, Clone)]
@@ -150,26 +152,52 @@ impl Journal {
         changed
     }
 
-    /// Compares the journal with what is `stored`. Returns the items to write and the items to remove. An address that
-    /// a runtime has only reserved is not stored: the runtime requests it again after a restart.
-    pub fn diff(&self, stored: &BTreeMap<ItemId, Item>) -> (Vec<Item>, Vec<ItemId>) {
-        let is_stored = |entry: &Entry| {
-            let stored = stored.get(&ItemId::Member(entry.member.clone()));
-            matches!(stored, Some(Item::Member(stored)) if **stored == *entry)
-        };
-        let members = self.all().filter(|e| e.endpoint != Some(RuntimeEndpoint::Reserved));
-        let members = members.filter(|e| !is_stored(e)).map(|e| Item::Member(Box::new(e.clone())));
-        let networks = self.created.iter().map(|(network, record)| Item::Network(*network, record.clone()));
-        let of_host = [self.host.items(), self.region.items()].concat();
-        let host_ids: Vec<ItemId> = of_host.iter().map(Item::id).collect();
-        let others = networks.chain(of_host).filter(|item| stored.get(&item.id()) != Some(item));
-        let exists = |id: &&ItemId| match id {
-            ItemId::Member(member) => self.get(member).is_some(),
-            ItemId::Network(network) => self.created.contains_key(network),
-            id => host_ids.contains(id),
-        };
-        (members.chain(others).collect(), stored.keys().filter(|id| !exists(id)).cloned().collect())
+    /// What to write and to remove so that a store with an older journal has this one.
+    pub fn writes_since(&self, old: &Journal) -> ItemWrites {
+        let mut writes = ItemWrites::new();
+        for change in self.members.changes_since(&old.members) {
+            let new = change.new.and_then(stored_entry);
+            if new != change.old.and_then(stored_entry) {
+                let item = new.map(|entry| Item::Member(Box::new(entry.clone())));
+                writes.insert(ItemId::Member(change.key.clone()), item);
+            }
+        }
+        for MapChange { key: network, new, .. } in self.created.changes_since(&old.created) {
+            writes
+                .insert(ItemId::Network(*network), new.map(|record| Item::Network(*network, record.clone())));
+        }
+
+        if !Arc::ptr_eq(&self.host, &old.host) {
+            writes.extend(writes_between(old.host.items(), self.host.items()));
+        }
+        if !Arc::ptr_eq(&self.region, &old.region) {
+            writes.extend(writes_between(old.region.items(), self.region.items()));
+        }
+        writes
     }
+
+    /// The same for a store with any items.
+    pub fn writes_over(&self, stored: BTreeMap<ItemId, Item>) -> ItemWrites {
+        writes_between(stored.into_values(), self.writes_since(&Journal::default()).into_values().flatten())
+    }
+}
+
+/// An address that a runtime has only reserved is not stored: the runtime requests it again after a restart.
+fn stored_entry(member: &OwnMember) -> Option<&Entry> {
+    (member.entry.endpoint != Some(RuntimeEndpoint::Reserved)).then_some(&member.entry)
+}
+
+fn writes_between(old: impl IntoIterator<Item = Item>, new: impl IntoIterator<Item = Item>) -> ItemWrites {
+    let mut old = BTreeMap::from_iter(old.into_iter().map(|item| (item.id(), item)));
+
+    let mut writes = ItemWrites::new();
+    for item in new {
+        if old.remove(&item.id()).as_ref() != Some(&item) {
+            writes.insert(item.id(), Some(item));
+        }
+    }
+    writes.extend(old.into_keys().map(|id| (id, None)));
+    writes
 }
 
 #[cfg(test)]
@@ -286,13 +314,18 @@ mod tests {
     fn removed_hosts_are_stored_until_the_last_one_is_dropped() {
         let mut journal = Journal::default();
         journal.host_mut().removed_hosts.insert("dead".into(), 7);
-        let (changed, removed) = journal.diff(&BTreeMap::new());
         let item =
             Item::Host(ItemFile::REMOVED_HOSTS, Arc::new(BTreeMap::from([("dead".to_owned(), 7_u64)])));
-        assert_eq!((changed, removed), (vec![item.clone()], vec![]));
-        let stored = BTreeMap::from([(item.id(), item)]);
-        assert_eq!(journal.diff(&stored), (vec![], vec![]));
+        let stored = BTreeMap::from([(item.id(), item.clone())]);
+        assert_eq!(
+            journal.writes_since(&Journal::default()),
+            ItemWrites::from([(item.id(), Some(item.clone()))])
+        );
+        assert_eq!(journal.writes_over(stored.clone()), ItemWrites::new());
+
+        let before = journal.clone();
         journal.host_mut().removed_hosts.remove("dead");
-        assert_eq!(journal.diff(&stored), (vec![], vec![ItemId::Host(ItemFile::REMOVED_HOSTS)]));
+        assert_eq!(journal.writes_since(&before), ItemWrites::from([(item.id(), None)]));
+        assert_eq!(journal.writes_over(stored), ItemWrites::from([(item.id(), None)]));
     }
 }
