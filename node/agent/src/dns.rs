@@ -6,6 +6,7 @@ mod faults;
 mod fd_names;
 mod fd_store;
 mod findings;
+mod following;
 mod inherited;
 mod missing_names;
 mod name_servers;
@@ -30,13 +31,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::View;
 use gossip::id::{MemberId, Name, NetworkId};
-use gossip::record::MemberState;
 use netplumb::state::NetnsRef;
 use node_state::config::Dns;
 use node_state::error::{Error, ErrorKind};
-use node_state::host::allocation::{ChangedNetworks, Ledger};
 use node_state::host::model::{Entry, Journal};
 use node_state::host::projection::HiddenNames;
 use resolver::{Counters, Forwarder, Limits, Listener, ListenerContext, Scope, ScopeZones, Sockets, Zone};
@@ -63,13 +61,11 @@ use self::saver::{CurrentNames, NameSaver};
 pub use self::stable::{ReachableNames, StableScope};
 pub use self::stand_in::{SILENCE_MAX, stand_in};
 use self::zones::Zones;
-pub use self::zones::build_zone;
+pub use self::zones::{ZoneMap, build_zone};
 
 /// How long queries wait for the region's records after a start without saved names. The persisted view may lack new
 /// members, and many clients do not repeat a query after NXDOMAIN.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time between two attempts at what has failed in a container.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Provides the sockets that receive containers' queries.
 pub trait DnsSockets: Send + Sync + 'static {
@@ -112,7 +108,10 @@ pub trait DnsSockets: Send + Sync + 'static {
         None
     }
 
-    /// Closes the sockets of all namespaces that are not in `cookies`. An open socket keeps its namespace alive.
+    /// Closes the sockets of the namespace with this cookie, if it has any. An open socket keeps its namespace alive.
+    fn close(&self, _cookie: u64) {}
+
+    /// Closes the sockets of all namespaces that are not in `cookies`, also those that the previous agent has left.
     fn retain(&self, cookies: &BTreeSet<u64>);
 }
 
@@ -132,8 +131,11 @@ pub struct DnsService {
     dns: Dns,
     sockets: Arc<dyn DnsSockets>,
     context: ListenerContext,
+    /// The journal of the last update.
+    journal: Journal,
     zones: Zones,
-    hidden: HiddenNames,
+    /// Only of the networks that hide a name.
+    hidden: BTreeMap<NetworkId, HiddenNames>,
     namespaces: NamespaceNames,
     reachable: ReachableNames,
     missing: MissingNames,
@@ -143,8 +145,6 @@ pub struct DnsService {
     containers: BTreeMap<u64, ServedContainer>,
     /// The redirects of Docker's containers, by namespace cookie. Includes containers that are not served yet.
     redirects: BTreeMap<u64, Redirect>,
-    /// The namespaces in which sockets may be open, served or not. None at first: the previous agent has left some.
-    open_namespaces: Option<BTreeSet<u64>>,
     resolv_confs: ResolvConfs,
     /// Members whose interface Docker is moving into a container, each with that container's namespace cookie.
     expected: BTreeMap<MemberId, u64>,
@@ -189,15 +189,15 @@ impl DnsService {
             dns: dns.clone(),
             sockets,
             context: ListenerContext { forwarder, counters: Arc::default(), limits: Limits::default() },
+            journal: Journal::default(),
             zones: Zones::new(dns, saved.map(InheritedZones::new).unwrap_or_default()),
-            hidden: HiddenNames::default(),
+            hidden: BTreeMap::new(),
             namespaces: NamespaceNames::default(),
             reachable: ReachableNames::default(),
             missing: MissingNames::default(),
             saver: store.map(NameSaver::new),
             containers: BTreeMap::new(),
             redirects: BTreeMap::new(),
-            open_namespaces: None,
             resolv_confs: ResolvConfs::new(dns.listen, faults.clone()),
             expected: BTreeMap::new(),
             is_synced: has_names,
@@ -213,7 +213,7 @@ impl DnsService {
     }
 
     /// The zones by network.
-    pub fn zones(&self) -> Arc<BTreeMap<NetworkId, Arc<Zone>>> {
+    pub fn zones(&self) -> Arc<ZoneMap> {
         self.zones.current()
     }
 
@@ -285,7 +285,6 @@ impl DnsService {
 
     fn try_redirect(&mut self, netns: &NetnsRef, forward: bool) -> io::Result<()> {
         if self.is_guarded() && !self.redirects.contains_key(&netns.cookie) {
-            self.note_sockets_in(netns);
             let redirect = self.sockets.redirect(netns, self.dns.port, self.dns.forward && forward)?;
             self.redirects.extend(redirect.map(|redirect| (netns.cookie, redirect)));
         }
@@ -306,9 +305,11 @@ impl DnsService {
         if self.containers.contains_key(&entry.netns.cookie) {
             return Ok(());
         }
+
         let mut visible = Visible::of(entry, self);
-        let is_expected = |e: &&Entry| self.expected.get(&e.member) == Some(&entry.netns.cookie);
-        journal.live().filter(is_expected).for_each(|other| visible.add(other, self));
+        for other in self.members_inside(journal, entry.netns.cookie) {
+            visible.add(other, self);
+        }
         visible.add_domains_of_file(entry, journal);
         self.serve(entry, visible)
     }
@@ -321,7 +322,6 @@ impl DnsService {
 
     fn try_serve(&mut self, entry: &Entry, visible: Visible) -> Result<(), Error> {
         let address = self.dns.listener();
-        self.note_sockets_in(&entry.netns);
         let sockets = self.sockets.open(&entry.netns, address).map_err(|error| {
             Error::new(ErrorKind::Failed, format!("cannot listen on {address} in the container: {error}"))
                 .hint("set `dns.listen` to a loopback address that is free in the container")
@@ -355,59 +355,6 @@ impl DnsService {
             self.redirect(&entry.netns, forward);
         }
         Ok(())
-    }
-
-    /// Updates zones and listeners after a change to the view or the journal. Rebuilds only the zones of networks in
-    /// `changes`, and zones whose TTL is due to return to normal.
-    pub fn update(
-        &mut self,
-        view: &View,
-        ledger: &Ledger,
-        journal: &Journal,
-        changes: &ChangedNetworks,
-        stable: ReachableNames,
-    ) {
-        self.update_names(view, ledger, journal, changes, stable);
-        self.save();
-    }
-
-    fn update_names(
-        &mut self,
-        view: &View,
-        ledger: &Ledger,
-        journal: &Journal,
-        changes: &ChangedNetworks,
-        stable: ReachableNames,
-    ) {
-        // An incomplete view that includes other hosts was loaded from disk. Using it is better than not answering.
-        let has_view = view.complete || view.hosts.len() > 1;
-        let changed = self.zones.update(view, ledger, journal, changes);
-        if changed.is_some() {
-            self.namespaces.update(view, journal);
-        }
-        let is_retry = self.is_retry_due(Instant::now());
-        let hidden = std::mem::replace(&mut self.hidden, HiddenNames::of(view, journal));
-        let reachable = std::mem::replace(&mut self.reachable, stable);
-        if let Some(until) = self.waiting_until {
-            if !view.complete && Instant::now() < until {
-                self.queue_queries(journal);
-                return;
-            }
-            self.waiting_until = None;
-        } else if changed.is_none()
-            && !is_retry
-            && hidden == self.hidden
-            && reachable == self.reachable
-            && (self.is_synced || !has_view)
-        {
-            return;
-        }
-        let is_first_view = has_view && !self.is_synced;
-        self.is_synced |= has_view;
-        if is_retry {
-            self.retry(journal);
-        }
-        self.update_containers(journal, &changed.unwrap_or_default(), is_first_view);
     }
 
     /// Saves what has changed for the engine. Until this agent has names, the engine answers from its predecessor's.
@@ -462,118 +409,6 @@ impl DnsService {
 
     fn is_retry_due(&self, now: Instant) -> bool {
         self.retry_at <= now && !self.faults.is_empty()
-    }
-
-    /// Repeats the steps that have failed in containers that are served.
-    fn retry(&mut self, journal: &Journal) {
-        self.retry_at = Instant::now() + RETRY_INTERVAL;
-        for entry in journal.active() {
-            let cookie = entry.netns.cookie;
-            let Some(forward) = self.containers.get(&cookie).map(|container| container.visible.forward)
-            else {
-                continue;
-            };
-
-            if self.faults.has(cookie, SetupStep::OpenRedirect) {
-                self.redirect(&entry.netns, forward);
-            }
-            // The listener needs what the file says, so the caller serves the container anew.
-            if self.faults.has(cookie, SetupStep::WatchFile)
-                && entry.resolv_conf.is_some()
-                && self.adopt_resolv_conf(entry, forward).is_ok()
-            {
-                self.stop_serving(cookie);
-            }
-        }
-    }
-
-    /// Serves the containers of active members, and no others.
-    fn update_containers(&mut self, journal: &Journal, changed: &BTreeSet<NetworkId>, is_first_view: bool) {
-        self.expected
-            .retain(|member, _| journal.get(member).is_some_and(|e| e.state == MemberState::Joining));
-        // Include unfinished members: a container needs DNS even before its runtime has reported its app.
-        let inside = journal.active().filter(|e| e.state == MemberState::Ready || e.is_unfinished());
-        let expected =
-            self.expected.iter().filter_map(|(member, cookie)| Some((*cookie, journal.get(member)?)));
-        let mut wanted: BTreeMap<u64, (Visible, &Entry)> = BTreeMap::new();
-        for (cookie, entry) in inside.map(|e| (e.netns.cookie, e)).chain(expected) {
-            match wanted.get_mut(&cookie) {
-                Some((visible, _)) => visible.add(entry, self),
-                None => _ = wanted.insert(cookie, (Visible::of(entry, self), entry)),
-            }
-        }
-        let gone =
-            Vec::from_iter(self.containers.keys().copied().filter(|cookie| !wanted.contains_key(cookie)));
-        for cookie in gone {
-            self.stop_serving(cookie);
-        }
-        self.resolv_confs.retain(|cookie| wanted.contains_key(cookie));
-        self.faults.retain(|cookie| wanted.contains_key(cookie));
-        let ended: Vec<_> = self.redirects.extract_if(.., |cookie, _| !wanted.contains_key(cookie)).collect();
-        self.close_sockets_outside(wanted.keys().copied().collect());
-        // Close the redirects' sockets only after the engine's copies are closed. Closing the last copy of a socket
-        // blocks, so that step must not run in the event loop.
-        ended.into_iter().for_each(|(_, redirect)| redirect.remove());
-        for (cookie, (mut visible, entry)) in wanted {
-            visible.add_domains_of_file(entry, journal);
-            self.resolv_confs.set_order(cookie, self.server_order(visible.forward));
-            if let Some(redirect) = self.redirects.get(&cookie) {
-                redirect.set_forwarding(self.dns.forward && visible.forward);
-            }
-            // The resolv.conf of a recovered pod is found only later.
-            let lacks_file = self.containers.get(&cookie).is_some_and(|container| !container.has_resolv_conf);
-            if lacks_file && entry.placement.is_some() && entry.resolv_conf.is_some() {
-                self.stop_serving(cookie);
-            }
-            if !self.containers.contains_key(&cookie) {
-                if entry.state == MemberState::Ready {
-                    // `serve` has noted a failure.
-                    _ = self.serve(entry, visible);
-                }
-                continue;
-            }
-            if !is_first_view
-                && self.containers[&cookie].visible == visible
-                && visible.networks.is_disjoint(changed)
-            {
-                continue;
-            }
-
-            if self.containers[&cookie].visible != visible {
-                self.note_unsaved(cookie);
-            }
-            let scope = self.scope(&visible);
-            if let Some(container) = self.containers.get_mut(&cookie) {
-                container.visible = visible;
-                container.scope.send_replace(Arc::new(scope));
-            }
-        }
-    }
-
-    fn note_sockets_in(&mut self, netns: &NetnsRef) {
-        if let Some(open) = &mut self.open_namespaces {
-            open.insert(netns.cookie);
-        }
-    }
-
-    fn close_sockets_outside(&mut self, cookies: BTreeSet<u64>) {
-        if self.open_namespaces.as_ref().is_none_or(|open| !open.is_subset(&cookies)) {
-            self.sockets.retain(&cookies);
-        }
-        self.open_namespaces = Some(cookies);
-    }
-
-    /// Opens the sockets without reading them, so that queries queue up in the socket buffers.
-    fn queue_queries(&mut self, journal: &Journal) {
-        for entry in journal.durable().filter(|e| e.state == MemberState::Ready) {
-            if let Err(error) = self.sockets.open(&entry.netns, self.dns.listener()) {
-                tracing::debug!(container = %entry.container, "failed to open DNS sockets: {error}");
-            } else if entry.endpoint.is_some() && !self.redirects.contains_key(&entry.netns.cookie) {
-                // Take over the redirect now, or the previous agent's lease could expire while queries are queued.
-                let mut members = journal.active().filter(|e| e.netns.cookie == entry.netns.cookie);
-                self.redirect(&entry.netns, members.all(|e| e.claim.forwards()));
-            }
-        }
     }
 
     /// Whether [`update`](Self::update) must run even though nothing has changed: a TTL is due to return to normal,

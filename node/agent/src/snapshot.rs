@@ -13,11 +13,9 @@ use node_state::host::model::{Journal, RunFlags};
 use node_state::host::policy::{RuleStanding, RuleSync};
 use node_state::host::projection::LocalHost;
 use node_state::host::{ClockStanding, Event, HostFacts, HostState, Standing};
-use resolver::Zone;
 use tokio::time::Instant;
 
-use crate::dns::NamespaceNames;
-use crate::dns::ReachableNames;
+use crate::dns::{NamespaceNames, ReachableNames, ZoneMap};
 
 /// The state of a running agent at one moment.
 #[derive(Clone)]
@@ -33,7 +31,7 @@ pub struct AgentState {
     /// What this run of the agent has done.
     pub run: RunFlags,
     /// DNS zones of the networks with members here.
-    pub zones: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
+    pub zones: Arc<ZoneMap>,
     /// The names in the namespaces of this host's pods and allocations.
     pub namespaces: NamespaceNames,
     /// This host's generation; 0 until it has joined.

@@ -158,6 +158,10 @@ impl DnsSockets for NameServers {
         Some(self.engine.clone())
     }
 
+    fn close(&self, cookie: u64) {
+        self.scopes.lock().remove(&cookie);
+    }
+
     fn retain(&self, cookies: &BTreeSet<u64>) {
         self.scopes.lock().retain(|cookie, _| cookies.contains(cookie));
     }

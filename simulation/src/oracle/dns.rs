@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use anyhow::ensure;
-use gossip::View;
 use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::{MemberRecord, MemberState};
 use gossip::view::{RecordSource, TunnelState};
+use gossip::{SharedMap, View};
 use node::agent::AgentState;
 use node::dns::SavedNames;
 use node::host::projection::host_of_member;
@@ -37,7 +37,7 @@ struct ServedZone {
 impl ServedNames {
     /// Reads the zones that were added or replaced since the last call. In a large region, keeps only their
     /// fingerprints.
-    pub fn update(&mut self, zones: &BTreeMap<NetworkId, Arc<Zone>>, is_large: bool) {
+    pub fn update(&mut self, zones: &SharedMap<NetworkId, Arc<Zone>>, is_large: bool) {
         self.0.retain(|network, served| {
             let same = zones.get(network).is_some_and(|now| Arc::ptr_eq(now, &served.zone));
             same && (is_large || !served.names.is_empty())

@@ -109,7 +109,9 @@ impl Visible {
         if entry.discovery.guest {
             self.guest_domains.get_or_insert_default().extend(entry.claim.domains().map(ToString::to_string));
         }
-        self.hidden.extend(dns.hidden.for_member(entry));
+        if let Some(hidden) = dns.hidden.get(&entry.network) {
+            self.hidden.extend(hidden.for_member(entry));
+        }
         self.namespace_names.extend(dns.namespaces.for_member(entry));
         self.stable.add(entry, &dns.reachable);
     }

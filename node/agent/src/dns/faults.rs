@@ -85,8 +85,13 @@ impl DnsFaults {
     }
 
     /// Forgets the containers that are no longer served.
-    pub(super) fn retain(&self, is_served: impl Fn(&u64) -> bool) {
-        self.containers.lock().retain(|cookie, _| is_served(cookie));
+    /// The containers in which a step has failed.
+    pub(super) fn cookies(&self) -> Vec<u64> {
+        self.containers.lock().keys().copied().collect()
+    }
+
+    pub(super) fn forget(&self, cookie: u64) {
+        self.containers.lock().remove(&cookie);
     }
 
     /// A finding for each fault. `name_server` is the address of `dns.listen`.

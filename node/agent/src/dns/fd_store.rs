@@ -132,6 +132,14 @@ impl DnsSockets for FdStore {
         Some(self.names.clone())
     }
 
+    fn close(&self, cookie: u64) {
+        for name in [fd_names::listeners(cookie), fd_names::redirect(cookie), fd_names::spare(cookie)] {
+            if self.engine.has_fds(&name) {
+                self.engine.remove_fds(&name);
+            }
+        }
+    }
+
     fn retain(&self, cookies: &BTreeSet<u64>) {
         let mut keep = BTreeSet::from([fd_names::saved_names(), fd_names::host_spare()]);
         for cookie in cookies.iter().copied() {

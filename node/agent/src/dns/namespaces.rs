@@ -1,11 +1,10 @@
 //! The apps of the namespaces that this host's pods and allocations are in. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use gossip::View;
 use gossip::id::{Name, NetworkId};
-use node_state::host::model::{Entry, Journal};
+use gossip::{SharedMap, View};
+use node_state::host::model::{Entry, OwnMembers};
 use resolver::IN_NAMESPACE;
 
 /// How many names without members a namespace remembers. Jobs may have a new name for each run.
@@ -13,14 +12,8 @@ const FORMER_MAX: usize = 256;
 
 /// The names that each namespace has or had. While `db--staging` restarts, `db` must not lead its namespace to the `db` of
 /// production.
-#[derive(Clone, Default, PartialEq)]
-pub struct NamespaceNames(Arc<BTreeMap<NamespaceKey, KnownNames>>);
-
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct NamespaceKey {
-    network: NetworkId,
-    namespace: String,
-}
+#[derive(Clone, Default)]
+pub struct NamespaceNames(SharedMap<NetworkId, BTreeMap<String, KnownNames>>);
 
 #[derive(Clone, Default, PartialEq)]
 struct KnownNames {
@@ -29,29 +22,19 @@ struct KnownNames {
     former: Vec<Name>,
 }
 
-impl NamespaceKey {
-    fn of(entry: &Entry) -> Option<NamespaceKey> {
-        Some(NamespaceKey { network: entry.network, namespace: entry.namespace()?.to_owned() })
-    }
-
-    /// The names in this namespace of all members in the view, also of released ones and of those on dead hosts.
-    fn names(&self, view: &View) -> BTreeSet<Name> {
-        let mut names = BTreeSet::new();
-        for (_, _, record) in view.members_in(self.network) {
-            // Only the pods of a StatefulSet keep their own names.
-            let aliases = record.discovery.aliases.iter().filter(|_| record.ordinal_chosen);
-            for name in record.app_name.iter().chain(aliases) {
-                if name
-                    .as_str()
-                    .split_once(IN_NAMESPACE)
-                    .is_some_and(|(_, namespace)| namespace == self.namespace)
-                {
-                    names.insert(name.clone());
-                }
+/// The names in a namespace of all members in the view, also of released ones and of those on dead hosts.
+fn names_in(view: &View, network: NetworkId, namespace: &str) -> BTreeSet<Name> {
+    let mut names = BTreeSet::new();
+    for (_, _, record) in view.members_in(network) {
+        // Only the pods of a StatefulSet keep their own names.
+        let aliases = record.discovery.aliases.iter().filter(|_| record.ordinal_chosen);
+        for name in record.app_name.iter().chain(aliases) {
+            if name.as_str().split_once(IN_NAMESPACE).is_some_and(|(_, of)| of == namespace) {
+                names.insert(name.clone());
             }
         }
-        names
     }
+    names
 }
 
 impl KnownNames {
@@ -64,23 +47,30 @@ impl KnownNames {
 }
 
 impl NamespaceNames {
-    /// Follows a change of the view or the journal. Forgets the namespaces that have no member on this host.
-    pub(super) fn update(&mut self, view: &View, journal: &Journal) {
+    /// Follows a change of a network. Forgets its namespaces that have no member on this host. Returns whether the names
+    /// differ.
+    pub(super) fn update(&mut self, view: &View, members: &OwnMembers, network: NetworkId) -> bool {
+        let before = self.0.get(&network);
+        let namespaces =
+            BTreeSet::from_iter(members.in_network(network).filter_map(|of| of.entry.namespace()));
+
         let mut all = BTreeMap::new();
-        for key in BTreeSet::from_iter(journal.all().filter_map(NamespaceKey::of)) {
-            let mut known = self.0.get(&key).cloned().unwrap_or_default();
-            known.replace_current(key.names(view));
-            all.insert(key, known);
+        for namespace in namespaces {
+            let mut known = before.and_then(|before| before.get(namespace)).cloned().unwrap_or_default();
+            known.replace_current(names_in(view, network, namespace));
+            all.insert(namespace.to_owned(), known);
         }
-        if all != *self.0 {
-            self.0 = Arc::new(all);
-        }
+
+        let all = (!all.is_empty()).then_some(all);
+        let differs = before != all.as_ref();
+        self.0.set(network, all);
+        differs
     }
 
     /// The names in a member's namespace, such as `db--staging`.
     pub fn for_member(&self, entry: &Entry) -> Vec<Name> {
-        let Some(known) = NamespaceKey::of(entry).and_then(|key| self.0.get(&key)) else { return Vec::new() };
-        known.current.iter().chain(&known.former).cloned().collect()
+        let known = entry.namespace().and_then(|namespace| self.0.get(&entry.network)?.get(namespace));
+        known.iter().flat_map(|known| known.current.iter().chain(&known.former)).cloned().collect()
     }
 }
 
@@ -101,19 +91,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_namespace_remembers_its_latest_apps() {
         let client = pod(1, "client--staging");
-        let mut journal = Journal::default();
-        journal.members.insert(client.clone());
+        let mut members = OwnMembers::default();
+        members.insert(client.clone());
         let mut names = NamespaceNames::default();
         let store: Name = "store--staging".parse().unwrap();
 
         let others = [pod(2, "store--staging"), pod(3, "store"), pod(4, "store--test")];
-        names.update(&view(&[("b", Liveness::Alive, &others)]), &journal);
-        names.update(&view(&[]), &journal);
+        names.update(&view(&[("b", Liveness::Alive, &others)]), &members, client.network);
+        names.update(&view(&[]), &members, client.network);
         assert_eq!(names.for_member(&client), std::slice::from_ref(&store));
 
         for run in 0..=FORMER_MAX {
             let job = [pod(2, &format!("job{run}--staging"))];
-            names.update(&view(&[("b", Liveness::Alive, &job)]), &journal);
+            names.update(&view(&[("b", Liveness::Alive, &job)]), &members, client.network);
         }
         assert!(!names.for_member(&client).contains(&store));
     }

@@ -131,9 +131,9 @@ impl ResolvConfs {
     }
 
     /// Removes our name server from the files of containers that are no longer served.
-    pub(super) fn retain(&mut self, is_served: impl Fn(&u64) -> bool) {
+    pub(super) fn remove(&mut self, cookie: u64) {
         let Some(watcher) = &self.watcher else { return };
-        for (_, (descriptor, file)) in self.files.extract_if(.., |cookie, _| !is_served(cookie)) {
+        if let Some((descriptor, file)) = self.files.remove(&cookie) {
             // Ignore errors: if the directory is gone, the kernel has already removed the watch.
             let _ = inotify::remove_watch(&watcher.inotify, descriptor);
             watcher.apply(descriptor, ContainerFile { order: ServerOrder::OthersOnly, ..file });

@@ -8,8 +8,12 @@ use node_state::host::projection::fixtures::{entry, pn, view};
 use parking_lot::Mutex;
 use resolver::{Preference, PublishedPort, ServerList, StableZone, ZoneMember};
 
+use super::following::RETRY_INTERVAL;
 use super::saved::{ChangeBatch, SavedChange, SavedContainer, ZoneSettings};
 use super::*;
+use gossip::View;
+use gossip::record::MemberState;
+use node_state::host::allocation::{ChangedNetworks, Ledger};
 
 /// Opens no sockets, and keeps the log in memory.
 #[derive(Clone, Default)]

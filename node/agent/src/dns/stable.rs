@@ -39,6 +39,24 @@ impl ReachableNames {
         &self.zones
     }
 
+    /// The networks whose stable addresses differ from older ones.
+    pub(super) fn networks_changed_since(&self, old: &ReachableNames) -> BTreeSet<NetworkId> {
+        if Arc::ptr_eq(&self.zones, &old.zones) {
+            return BTreeSet::new();
+        }
+
+        let networks = self.zones.keys().chain(old.zones.keys()).copied();
+        networks.filter(|network| self.zones.get(network) != old.zones.get(network)).collect()
+    }
+
+    /// The members that have lost or regained their balancer since then.
+    pub(super) fn members_changed_since<'n>(
+        &'n self,
+        old: &'n ReachableNames,
+    ) -> impl Iterator<Item = &'n MemberId> {
+        self.unbalanced.symmetric_difference(&old.unbalanced)
+    }
+
     /// Whether any app of a member's network has a stable address.
     pub fn concern(&self, entry: &Entry) -> bool {
         entry.claim.balances() || entry.discovery.stable || self.zones.contains_key(&entry.network)

@@ -3,9 +3,12 @@ use node_state::host::projection::fixtures::{entry, pn, view};
 use super::zones::{RECENT, RECENT_TTL_S};
 use super::*;
 use gossip::Liveness;
+use gossip::View;
+use gossip::record::MemberState;
 use gossip::record::Toggle;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
+use node_state::host::allocation::{ChangedNetworks, Ledger};
 
 /// The TTL of the app's name.
 fn ttl_s(names: &DnsService) -> u32 {
@@ -30,6 +33,10 @@ impl DnsSockets for RecordedSockets {
     fn open(&self, netns: &NetnsRef, _listener: SocketAddrV4) -> io::Result<Option<Sockets>> {
         self.0.lock().insert(netns.cookie);
         Ok(None)
+    }
+
+    fn close(&self, cookie: u64) {
+        self.0.lock().remove(&cookie);
     }
 
     fn retain(&self, cookies: &BTreeSet<u64>) {

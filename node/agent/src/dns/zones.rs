@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::View;
 use gossip::id::NetworkId;
 use gossip::record::NetworkRecord;
+use gossip::{SharedMap, View};
 use node_state::config::Dns;
 use node_state::host::allocation::{ChangedMembers, ChangedNetworks, DEFAULT_SUBNET, Ledger};
 use node_state::host::model::Journal;
@@ -23,11 +23,14 @@ pub(super) const RECENT: Duration = Duration::from_secs(60);
 /// The TTL of a recently changed network, in seconds.
 pub(super) const RECENT_TTL_S: u32 = 5;
 
+/// The zones by network.
+pub type ZoneMap = SharedMap<NetworkId, Arc<Zone>>;
+
 pub(super) struct Zones {
     /// The domain that all zones are in.
     domain: String,
     ttl_s: u32,
-    current: Arc<BTreeMap<NetworkId, Arc<Zone>>>,
+    current: Arc<ZoneMap>,
     builders: BTreeMap<NetworkId, ZoneBuilder>,
     /// When the lower TTL of each recently changed network ends.
     recent: BTreeMap<NetworkId, Instant>,
@@ -49,7 +52,7 @@ impl Zones {
         }
     }
 
-    pub(super) fn current(&self) -> Arc<BTreeMap<NetworkId, Arc<Zone>>> {
+    pub(super) fn current(&self) -> Arc<ZoneMap> {
         self.current.clone()
     }
 
@@ -58,47 +61,45 @@ impl Zones {
         self.recent.values().any(|until| *until <= now)
     }
 
-    /// Updates the zones. Returns the networks whose zones changed, or None if no network with members on this host
-    /// changed.
+    /// Updates the zones of these `networks`, and those whose TTL is due. Returns the networks whose zones have changed.
     pub(super) fn update(
         &mut self,
         view: &View,
         ledger: &Ledger,
         journal: &Journal,
         changes: &ChangedNetworks,
-    ) -> Option<BTreeSet<NetworkId>> {
+        networks: &BTreeSet<NetworkId>,
+    ) -> BTreeSet<NetworkId> {
         let all = ChangedNetworks::all();
-        let changes = if self.inherited.follow(view) { &all } else { changes };
+        let mut networks = networks.clone();
+        let mut changes = changes;
+        if self.inherited.follow(view) {
+            changes = &all;
+            networks.extend(self.builders.keys());
+        }
 
         let now = Instant::now();
-        let due = self.recent.iter().filter(|(_, until)| **until <= now);
-        let due: BTreeSet<NetworkId> = due.map(|(network, _)| *network).collect();
-        self.recent.retain(|_, until| *until > now);
-        let own: BTreeSet<NetworkId> = journal.live().map(|e| e.network).collect();
-        let is_same = |network: &NetworkId| {
-            own.contains(network) && changes.get(network).is_none() && !due.contains(network)
-        };
-        if own.len() == self.builders.len() && self.builders.keys().all(is_same) {
-            return None;
-        }
-        let mut zones = BTreeMap::clone(&self.current);
-        zones.retain(|network, _| own.contains(network));
-        for (network, _) in self.builders.extract_if(.., |network, _| !own.contains(network)) {
-            self.unsaved.insert(network);
-        }
+        networks.extend(self.recent.extract_if(.., |_, until| *until <= now).map(|(network, _)| network));
+
         let mut changed = BTreeSet::new();
-        for network in own.iter().copied() {
-            if is_same(&network) && self.builders.contains_key(&network) {
-                continue;
-            }
-            if let Some(zone) = self.update_zone(network, view, ledger, journal, changes.get(&network)) {
-                zones.insert(network, Arc::new(zone));
+        for network in networks {
+            if journal.live_in(network).next().is_none() {
+                self.remove(network);
+            } else if let Some(zone) = self.update_zone(network, view, ledger, journal, changes.get(&network))
+            {
+                Arc::make_mut(&mut self.current).insert(network, Arc::new(zone));
+                self.unsaved.insert(network);
                 changed.insert(network);
             }
         }
-        self.current = Arc::new(zones);
-        self.unsaved.extend(&changed);
-        Some(changed)
+        changed
+    }
+
+    fn remove(&mut self, network: NetworkId) {
+        if self.builders.remove(&network).is_some() {
+            Arc::make_mut(&mut self.current).remove(&network);
+            self.unsaved.insert(network);
+        }
     }
 
     /// Adds what has changed since the last call.
@@ -126,7 +127,7 @@ impl Zones {
         journal: &Journal,
         changed: Option<&ChangedMembers>,
     ) -> Option<Zone> {
-        let own = || journal.live().find(|e| e.network == network).map(|e| e.claim.clone());
+        let own = || journal.live_in(network).next().map(|e| e.claim.clone());
         let record = ledger.networks.get(network).or_else(own);
         let name_is_domain = record.as_ref().is_some_and(lists_own_name);
         let (subnet, name) = record.map_or((DEFAULT_SUBNET, None), |record| (record.subnet, record.name));

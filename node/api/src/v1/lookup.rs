@@ -79,11 +79,12 @@ pub fn look_up(dns: &Dns, state: &AgentState, name: &str, asker: Option<&str>) -
         asker.and_then(|_| state.journal.live().filter(is_asker).find_map(|e| e.discovery.project.as_ref()));
     let scope =
         node_agent::dns::scope(dns, zones, synced, forward).in_project(project.map(|name| name.as_str()));
-    let hidden = node_state::host::projection::HiddenNames::of(&state.view, &state.journal);
     let mut hidden_names = Vec::new();
     let mut namespace = None;
     let mut namespace_names = Vec::new();
     for entry in state.journal.live().filter(|e| asker.is_some() && is_asker(e)) {
+        let hidden =
+            node_state::host::projection::HiddenNames::of(&state.view, &state.journal, entry.network);
         hidden_names.extend(hidden.for_member(entry));
         namespace_names.extend(state.namespaces.for_member(entry));
         namespace = namespace.or(entry.namespace());

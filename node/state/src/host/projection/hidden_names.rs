@@ -6,33 +6,32 @@ use gossip::View;
 use gossip::id::{Name, NetworkId};
 use gossip::record::{MemberState, Services};
 
-use crate::host::model::{Entry, Journal};
+use crate::host::model::{Entry, OwnMembers};
 
-/// The names that are hidden from this host's members.
+/// The names that are hidden from this host's members in one network.
 #[derive(Debug, Default, PartialEq)]
 pub struct HiddenNames {
     /// The services that have a container that is not in DNS.
     absent: Services,
     /// The names that several projects use. Hidden from members whose project is not known yet, as while Docker starts.
-    ambiguous: BTreeSet<(NetworkId, Name)>,
+    ambiguous: BTreeSet<Name>,
 }
 
 impl HiddenNames {
-    /// Computes what the members in the journal need.
-    pub fn of(view: &View, journal: &Journal) -> HiddenNames {
+    /// Computes what this host's members in a network need.
+    pub fn of(view: &View, members: &OwnMembers, network: NetworkId) -> HiddenNames {
         let mut hidden = HiddenNames::default();
-        let own: BTreeSet<_> =
-            journal.live().filter_map(|e| Some((e.network, e.discovery.project.as_ref()?))).collect();
+        let own = BTreeSet::from_iter(members.live_in(network).filter_map(|e| e.discovery.project.as_ref()));
         if !own.is_empty() {
-            let is_own =
-                |(network, project, _): &(NetworkId, &Name, &Name)| own.contains(&(*network, *project));
-            hidden.absent = services(view, false).filter(is_own).collect();
+            hidden.absent =
+                services(view, network, false).filter(|(_, project, _)| own.contains(project)).collect();
         }
-        if journal.live().any(|e| e.endpoint_id().is_some() && !e.is_identified()) {
-            let mut projects: BTreeMap<(NetworkId, &Name), &Name> = BTreeMap::new();
-            for (network, project, name) in services(view, true) {
-                if projects.insert((network, name), project).is_some_and(|other| other != project) {
-                    hidden.ambiguous.insert((network, name.clone()));
+
+        if members.live_in(network).any(|e| e.endpoint_id().is_some() && !e.is_identified()) {
+            let mut projects: BTreeMap<&Name, &Name> = BTreeMap::new();
+            for (_, project, name) in services(view, network, true) {
+                if projects.insert(name, project).is_some_and(|other| other != project) {
+                    hidden.ambiguous.insert(name.clone());
                 }
             }
         }
@@ -43,20 +42,25 @@ impl HiddenNames {
     pub fn for_member(&self, entry: &Entry) -> Vec<Name> {
         let absent =
             entry.discovery.project.iter().flat_map(|project| self.absent.of(entry.network, project));
-        let ambiguous =
-            self.ambiguous.iter().filter(|(of, _)| *of == entry.network && !entry.is_identified());
-        absent.chain(ambiguous.map(|(_, name)| name)).cloned().collect()
+        let ambiguous = self.ambiguous.iter().filter(|_| !entry.is_identified());
+        absent.chain(ambiguous).cloned().collect()
     }
 }
 
-/// The region's stopped services and those on dead or draining hosts; with `running`, all others too.
-fn services(view: &View, running: bool) -> impl Iterator<Item = (NetworkId, &Name, &Name)> {
+/// A network's stopped services and those on dead or draining hosts; with `running`, all others too.
+fn services(
+    view: &View,
+    network: NetworkId,
+    running: bool,
+) -> impl Iterator<Item = (NetworkId, &Name, &Name)> {
     view.remaining_hosts().flat_map(move |(_, host)| {
         let has_members = running || !host.liveness.is_up() || host.records.host.draining;
-        let members = has_members.then_some(&host.records.members).into_iter().flatten();
+        let members = has_members.then(|| host.records.members_in(network)).into_iter().flatten();
         let members = members.filter(|(_, record)| record.state != MemberState::Released);
-        let of_members = members.flat_map(|((network, _), record)| record.services(*network));
-        host.records.host.stopped_services.iter().chain(of_members)
+        let of_members = members.flat_map(move |(_, record)| record.services(network));
+
+        let stopped = host.records.host.stopped_services.iter().filter(move |(of, ..)| *of == network);
+        stopped.chain(of_members)
     })
 }
 
@@ -75,10 +79,14 @@ mod tests {
     }
 
     fn hidden(from: &Entry, others: &[Entry], liveness: Liveness) -> Vec<String> {
-        let mut journal = Journal::default();
-        journal.members.insert(from.clone());
+        let mut members = OwnMembers::default();
+        members.insert(from.clone());
         let view = view(&[("a", Liveness::Alive, std::slice::from_ref(from)), ("b", liveness, others)]);
-        HiddenNames::of(&view, &journal).for_member(from).iter().map(ToString::to_string).collect()
+        HiddenNames::of(&view, &members, from.network)
+            .for_member(from)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]
