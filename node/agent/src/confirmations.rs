@@ -105,7 +105,7 @@ pub async fn confirm_change(
     let state = arrived.ok_or("the change has not arrived there; run `warren status` on it")?;
     let kernel =
         handle.wait_for_kernel(state.kernel_revision, deadline).await.map_err(|error| error.message)?;
-    let mut members = state.journal.live().filter(|entry| entry.network == network);
+    let mut members = state.journal.live_in(network);
     let failure = members.find_map(|entry| {
         Some(format!("container {}: {}", entry.container, kernel.failed.get(&entry.member)?))
     });

@@ -90,7 +90,7 @@ impl NetworkAdmin {
         self.handle.change(move |local| records::update_network(local, &network, &change)).await??;
         // Each member is stored with the settings of its network.
         let journal = self.handle.snapshot().journal;
-        for entry in journal.live().filter(|entry| entry.network == id) {
+        for entry in journal.live_in(id) {
             self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await.map_err(lost_at_restart)?;
         }
         self.handle.wait_for_disk(ItemId::Network(id)).await.map_err(lost_at_restart)

@@ -377,7 +377,7 @@ fn endpoints(api: &ApiState, query: &PingQuery) -> Result<(PathEnd, PathEnd), Er
         );
     }
     let local_member = |to: &PathEnd| {
-        let mut local = state.journal.live().filter(|entry| entry.network == to.network);
+        let mut local = state.journal.live_in(to.network);
         let entry = local.find(|entry| entry.member != to.member && !entry.discovery.guest)?;
         find::find(&state, zone, entry.member.as_str()).into_iter().next()
     };

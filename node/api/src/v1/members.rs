@@ -231,7 +231,7 @@ pub(crate) struct DetachQuery {
 impl DetachQuery {
     fn find<'s>(&self, state: &'s AgentState, network: NetworkId, name: &str) -> Option<&'s Entry> {
         let Some(id) = self.container_id.as_deref() else { return find_local(state, network, name) };
-        let members = || state.journal.live().filter(move |e| e.network == network);
+        let members = || state.journal.live_in(network);
         let is_same = |e: &&Entry| self.netns_inode.map_or(e.container == name, |inode| e.inode == inode);
         let without_id = || members().filter(|e| e.container_id.is_none()).find(is_same);
         members().find(|e| e.container_id() == Some(id)).or_else(without_id)

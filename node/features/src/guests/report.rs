@@ -107,7 +107,7 @@ impl GuestReport<'_> {
 
     fn changed_subnet(&self, GuestNetwork { network, subnet, .. }: &GuestNetwork) -> Option<String> {
         let id = network.id(&self.config.region);
-        let current = self.state.journal.live().find(|entry| entry.network == id)?.claim.subnet;
+        let current = self.state.journal.live_in(id).next()?.claim.subnet;
         if subnet.contains(&current) {
             return None;
         }

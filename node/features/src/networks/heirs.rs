@@ -213,7 +213,7 @@ fn apply_removals(local: &mut HostState) {
     for network in journal.networks() {
         let Some(removed) = journal.region.removals.networks.get(&network) else { continue };
         let kept = journal.created_networks().get(&network);
-        let mut members = journal.all().filter(|entry| entry.network == network);
+        let mut members = journal.in_network(network).map(|member| &member.entry);
         let is_used =
             members.any(|entry| entry.state != MemberState::Released || entry.claim.counter != removed);
 

@@ -109,7 +109,7 @@ pub fn is_ending(view: &View, journal: &Journal, network: NetworkId, record: &Ne
 pub(super) fn own_record(local: &HostState, written: &IdOrName<NetworkId>) -> Result<NetworkRecord, Error> {
     let network = written.id(&local.here.region);
     limit::check(&local.here, local.view(), network)?;
-    let own = local.journal.live().find(|e| e.network == network).map(|e| &e.claim);
+    let own = local.journal.live_in(network).next().map(|e| &e.claim);
     if let Some(record) = own.or(local.journal.created_networks().get(&network)) {
         return Ok(record.clone());
     }
@@ -224,7 +224,7 @@ pub(crate) fn with_forwarding(
 }
 
 fn replace_network_record(local: &mut HostState, network: NetworkId, record: &NetworkRecord) {
-    let own: Vec<Entry> = local.journal.live().filter(|e| e.network == network).cloned().collect();
+    let own: Vec<Entry> = local.journal.live_in(network).cloned().collect();
     let reaches_keeper = !own.is_empty() && has_live_keeper(local.view(), network);
     for entry in own {
         local.change_entry(Entry { claim: record.clone(), ..entry });

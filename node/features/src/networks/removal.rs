@@ -83,7 +83,7 @@ pub(super) async fn answer(handle: Handle, _: HostId, request: DropNetwork) -> O
     let dropped = handle.change(move |local| {
         check_unused_here(local, &local.resources().ledger.networks.written(network))
             .map_err(|error| error.message)?;
-        if local.journal.live().any(|entry| entry.network == network) {
+        if local.journal.live_in(network).next().is_some() {
             return Err("the network has a new member".to_owned());
         }
 

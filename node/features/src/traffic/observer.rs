@@ -1,7 +1,7 @@
 //! Sets up captures for this host's members, and reads their counters on demand. It has no timer.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::id::{HostId, MemberId, NetworkId};
@@ -11,7 +11,7 @@ use netplumb::state::InterfaceRef;
 use netplumb::traffic::tcp_sockets;
 use netplumb::{Kernel, netns};
 use node_agent::AgentState;
-use node_state::host::model::Entry;
+use node_state::host::model::{Entry, OwnMember, OwnMembers};
 use node_state::host::projection;
 use node_state::metrics::Samples;
 use tokio::sync::{Mutex, oneshot, watch};
@@ -46,50 +46,82 @@ struct ObservedNetwork {
     reading: Arc<Mutex<Option<Instant>>>,
 }
 
+/// The captures of requests to this host's members.
+struct Taps {
+    /// Dropping a sender closes the capture. An open capture would keep the container's namespace alive.
+    open: BTreeMap<MemberId, oneshot::Sender<()>>,
+    states: watch::Receiver<AgentState>,
+    turn: Arc<Mutex<()>>,
+}
+
+impl Taps {
+    /// Opens or closes the capture of a ready member, as its network's setting says.
+    fn update(&mut self, entry: &Entry, server: Arc<Party>, tally: Arc<Mutex<Tally>>) {
+        if !entry.claim.observes_requests() {
+            self.open.remove(&entry.member);
+        } else if !self.open.contains_key(&entry.member) {
+            let interface = InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() };
+            let tap =
+                Tap { server, interface, tally, state: self.states.clone(), turn: Arc::clone(&self.turn) };
+            let (sender, stop) = oneshot::channel();
+            tokio::spawn(tap.run(stop));
+            self.open.insert(entry.member.clone(), sender);
+        }
+    }
+}
+
+fn if_ready(member: &OwnMember) -> Option<&Entry> {
+    (member.is_active() && member.entry.state == MemberState::Ready).then_some(&member.entry)
+}
+
 impl Observer {
     /// Observes each member from when it is ready until it leaves. Returns when the agent stops.
     pub async fn follow(self: Arc<Self>, host: HostId, mut states: watch::Receiver<AgentState>) {
-        // Dropping a sender closes the capture. An open capture would keep the container's namespace alive.
-        let mut taps: BTreeMap<MemberId, oneshot::Sender<()>> = BTreeMap::new();
-        let (turn, mut journal) = (Arc::default(), Weak::new());
+        let mut taps = Taps { open: BTreeMap::new(), states: states.clone(), turn: Arc::default() };
+        let mut last = OwnMembers::default();
         let mut is_first = true;
-        while let Ok(state) = states
-            .wait_for(|state| Arc::as_ptr(&state.journal) != journal.as_ptr())
-            .await
-            .map(|state| state.clone())
-        {
-            journal = Arc::downgrade(&state.journal);
-            let ready = state.journal.active().filter(|entry| entry.state == MemberState::Ready);
-            let ready: BTreeMap<&MemberId, &Entry> = ready.map(|entry| (&entry.member, entry)).collect();
-            taps.retain(|member, _| ready.get(member).is_some_and(|entry| entry.claim.observes_requests()));
-            for entry in ready.values() {
-                let tally = self.network(entry.network).await.tally;
-                tally.lock().await.allow_requests(entry.claim.observes_requests());
-                if !tally.lock().await.has_member(&entry.member) {
-                    // Only a member of the previous run has earlier counts. A new one may already have traffic.
-                    let earlier = if is_first { Some(earlier_flows(entry).await) } else { None };
-                    tally.lock().await.add_member(party(&host, entry), earlier);
-                }
-                if entry.claim.observes_requests() && !taps.contains_key(&entry.member) {
-                    let interface = InterfaceRef { netns: entry.netns.clone(), ifname: entry.ifname.clone() };
-                    let tap = Tap {
-                        server: party(&host, entry),
-                        interface,
-                        tally,
-                        state: states.clone(),
-                        turn: Arc::clone(&turn),
-                    };
-                    let (sender, stop) = oneshot::channel();
-                    tokio::spawn(tap.run(stop));
-                    taps.insert(entry.member.clone(), sender);
+        loop {
+            let members = states.borrow_and_update().journal.members.clone();
+            // A member that is added in the same step keeps its workload's counts.
+            let mut ended = Vec::new();
+            for change in Vec::from_iter(members.changes_since(&last)) {
+                if let Some(entry) = change.new.and_then(if_ready) {
+                    let server = party(&host, entry);
+                    let tally = self.observe(entry, server.clone(), is_first).await;
+                    taps.update(entry, server, tally);
+                } else {
+                    ended.extend(change.old.and_then(if_ready));
                 }
             }
+            for entry in ended {
+                taps.open.remove(&entry.member);
+                self.forget(entry).await;
+            }
+
+            last = members;
             is_first = false;
-            for (id, network) in self.all().await {
-                if !network.tally.lock().await.retain_members(|member| ready.contains_key(member)) {
-                    self.networks.lock().await.remove(&id);
-                }
+            if states.changed().await.is_err() {
+                return;
             }
+        }
+    }
+
+    /// Adds a member to its network's tally, or updates it. Returns that tally.
+    async fn observe(&self, entry: &Entry, party: Arc<Party>, is_restored: bool) -> Arc<Mutex<Tally>> {
+        let tally = self.network(entry.network).await.tally;
+        tally.lock().await.allow_requests(entry.claim.observes_requests());
+        if !tally.lock().await.has_member(&entry.member) {
+            // Only a member of the previous run has earlier counts. A new one may already have traffic.
+            let earlier = if is_restored { Some(earlier_flows(entry).await) } else { None };
+            tally.lock().await.add_member(party, earlier);
+        }
+        tally
+    }
+
+    async fn forget(&self, entry: &Entry) {
+        let tally = self.network(entry.network).await.tally;
+        if !tally.lock().await.retain_members(|member| *member != entry.member) {
+            self.networks.lock().await.remove(&entry.network);
         }
     }
 
