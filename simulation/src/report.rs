@@ -161,16 +161,6 @@ pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// Formats a duration as whole milliseconds below 1 s, tenths of a second below 10 s, and whole seconds otherwise.
-pub fn human_ms(ms: f64) -> String {
-    match ms {
-        ms if ms.is_nan() => "–".into(),
-        ms if ms >= 9_950.0 => format!("{:.0} s", ms / 1e3),
-        ms if ms >= 1_000.0 => format!("{:.1} s", ms / 1e3),
-        ms => format!("{ms:.0} ms"),
-    }
-}
-
 /// Formats a number of bytes.
 pub fn human_bytes(bytes: f64) -> String {
     match bytes {
@@ -203,7 +193,6 @@ mod tests {
 
     #[test]
     fn figures_have_readable_units() {
-        assert_eq!([6.0, 999.0, 1581.0, 10_000.0].map(human_ms), ["6 ms", "999 ms", "1.6 s", "10 s"]);
         assert_eq!([12.0, 2345.0, 24_200.0, 3e6].map(human_bytes), ["12 B", "2.3 kB", "24 kB", "3.0 MB"]);
     }
 }

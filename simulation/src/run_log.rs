@@ -6,7 +6,7 @@ use gossip::record::MemberState;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::report::chart::{Axis, Chart, LineStyle, Scale, Series};
+use crate::report::chart::{Axis, Chart, LineStyle, Series};
 use crate::report::{Page, human_bytes};
 use node::host::allocation::MemberKey;
 
@@ -77,8 +77,8 @@ impl RunLog {
             Series::line(name, style, self.entries.iter().map(|entry| (entry.at_s, value(entry))).collect())
         };
         let chart = |title: &str, label, number, series| {
-            let x = Axis { label: "virtual seconds", scale: Scale::Linear, number: |at| format!("{at:.0}") };
-            Chart { title: title.into(), x, y: Axis { label, scale: Scale::Linear, number }, series }
+            let x = Axis { label: "virtual seconds", number: |at| format!("{at:.0}") };
+            Chart { title: title.into(), x, y: Axis { label, number }, series }
         };
         let count: fn(f64) -> String = |count| format!("{count:.1}").trim_end_matches(".0").to_owned();
         let members = vec![

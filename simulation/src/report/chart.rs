@@ -10,25 +10,12 @@ const LEFT: f64 = 58.0;
 const RIGHT: f64 = 24.0;
 const TOP: f64 = 56.0;
 const BOTTOM: f64 = 62.0;
-/// Lowest value on a logarithmic axis. Smaller values are clamped to it.
-const LOG_FLOOR: f64 = 1.0;
-
-/// The scale of an axis.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scale {
-    /// Starts at 0.
-    Linear,
-    /// Logarithmic, starts at 1.
-    Log,
-}
 
 /// An axis.
 #[derive(Debug, Clone)]
 pub struct Axis {
     /// Label with the unit.
     pub label: &'static str,
-    /// The scale.
-    pub scale: Scale,
     /// Formats the numbers.
     pub number: fn(f64) -> String,
 }
@@ -38,8 +25,6 @@ pub struct Axis {
 pub enum LineStyle {
     /// The main result.
     Main,
-    /// The result under other conditions.
-    Alternative,
     /// The result without the feature under test.
     Baseline,
     /// The result of another product.
@@ -52,7 +37,6 @@ impl LineStyle {
     fn css(self) -> &'static str {
         match self {
             LineStyle::Main => "stroke: var(--ours)",
-            LineStyle::Alternative => "stroke: var(--ours2)",
             LineStyle::Baseline => "stroke: var(--plain); stroke-dasharray: 5 3",
             LineStyle::Peer => "stroke: var(--peer)",
             LineStyle::Bad => "stroke: var(--bad)",
@@ -69,23 +53,12 @@ pub struct Series {
     pub style: LineStyle,
     /// Points, sorted by x.
     pub points: Vec<(f64, f64)>,
-    /// Whether the line is a step function.
-    pub steps: bool,
 }
 
 impl Series {
-    /// The cumulative distribution of sorted values, in percent.
-    pub fn distribution(name: impl Into<String>, style: LineStyle, sorted: &[f64]) -> Series {
-        let total = sorted.len().max(1) as f64;
-        let share = |(at, value): (usize, &f64)| (*value, (at + 1) as f64 * 100.0 / total);
-        let first = sorted.first().map(|first| (*first, 0.0));
-        let points = first.into_iter().chain(sorted.iter().enumerate().map(share)).collect();
-        Series { name: name.into(), style, points, steps: true }
-    }
-
     /// A straight line from point to point.
     pub fn line(name: impl Into<String>, style: LineStyle, points: Vec<(f64, f64)>) -> Series {
-        Series { name: name.into(), style, points, steps: false }
+        Series { name: name.into(), style, points }
     }
 }
 
@@ -108,8 +81,8 @@ impl Chart {
         let top = |of: fn(&(f64, f64)) -> f64| {
             self.series.iter().flat_map(|series| &series.points).map(of).fold(0.0, f64::max)
         };
-        let x = Ruler::new(self.x.scale, top(|point| point.0), LEFT, WIDTH - RIGHT);
-        let y = Ruler::new(self.y.scale, top(|point| point.1), HEIGHT - BOTTOM, TOP);
+        let x = Ruler::new(top(|point| point.0), LEFT, WIDTH - RIGHT);
+        let y = Ruler::new(top(|point| point.1), HEIGHT - BOTTOM, TOP);
         let mut svg = format!(
             "<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" xmlns=\"http://www.w3.org/2000/svg\" role=\"img\">\
              <text class=\"title\" x=\"{LEFT}\" y=\"20\">{}</text>",
@@ -186,22 +159,14 @@ fn path(series: &Series, x: &Ruler, y: &Ruler) -> String {
     let mut path = String::new();
     for (number, &(to_x, to_y)) in series.points.iter().enumerate() {
         let (to_x, to_y) = (x.at(to_x), y.at(to_y));
-        let _ = match (number, series.steps) {
-            (0, _) => write!(path, "M{to_x:.1} {to_y:.1}"),
-            (_, true) => write!(path, "H{to_x:.1}V{to_y:.1}"),
-            (_, false) => write!(path, "L{to_x:.1} {to_y:.1}"),
-        };
-    }
-    // A distribution stays at 100 % after its last value.
-    if series.steps && !series.points.is_empty() {
-        let _ = write!(path, "H{:.1}", x.end);
+        let command = if number == 0 { 'M' } else { 'L' };
+        let _ = write!(path, "{command}{to_x:.1} {to_y:.1}");
     }
     path
 }
 
 /// Maps values to positions in the chart.
 struct Ruler {
-    scale: Scale,
     top: f64,
     begin: f64,
     end: f64,
@@ -209,27 +174,16 @@ struct Ruler {
 
 impl Ruler {
     /// Maps 0 to `begin` and a round value of at least `top` to `end`.
-    fn new(scale: Scale, top: f64, begin: f64, end: f64) -> Ruler {
-        let top = match scale {
-            Scale::Linear => round_up(top),
-            Scale::Log => 10f64.powf(top.max(10.0 * LOG_FLOOR).log10().ceil()),
-        };
-        Ruler { scale, top, begin, end }
+    fn new(top: f64, begin: f64, end: f64) -> Ruler {
+        Ruler { top: round_up(top), begin, end }
     }
 
     fn at(&self, value: f64) -> f64 {
-        let share = match self.scale {
-            Scale::Linear => value / self.top,
-            Scale::Log => value.max(LOG_FLOOR).log10() / self.top.log10(),
-        };
-        self.begin + share * (self.end - self.begin)
+        self.begin + value / self.top * (self.end - self.begin)
     }
 
     fn ticks(&self) -> Vec<f64> {
-        match self.scale {
-            Scale::Linear => (0..=5).map(|fifth| self.top * f64::from(fifth) / 5.0).collect(),
-            Scale::Log => (0..=self.top.log10() as i32).map(|power| 10f64.powi(power)).collect(),
-        }
+        (0..=5).map(|fifth| self.top * f64::from(fifth) / 5.0).collect()
     }
 }
 
@@ -253,21 +207,9 @@ mod tests {
     }
 
     #[test]
-    fn positions_grow_with_values_on_both_scales() {
-        for scale in [Scale::Linear, Scale::Log] {
-            let ruler = Ruler::new(scale, 800.0, 0.0, 300.0);
-            let positions = [0.0, 1.0, 10.0, 100.0, 800.0].map(|value| ruler.at(value));
-            assert!(
-                positions.is_sorted() && positions[0] == 0.0 && positions[4] <= 300.0,
-                "{scale:?} {positions:?}"
-            );
-            assert_eq!(ruler.at(*ruler.ticks().last().unwrap()), 300.0);
-        }
-    }
-
-    #[test]
-    fn a_distribution_ends_at_100_percent() {
-        let series = Series::distribution("ours", LineStyle::Main, &[6.0, 6.0, 8.0, 9.0]);
-        assert_eq!(series.points, [(6.0, 0.0), (6.0, 25.0), (6.0, 50.0), (8.0, 75.0), (9.0, 100.0)]);
+    fn positions_grow_with_values() {
+        let ruler = Ruler::new(800.0, 0.0, 300.0);
+        assert_eq!([0.0, 500.0].map(|value| ruler.at(value)), [0.0, 150.0]);
+        assert_eq!(ruler.at(*ruler.ticks().last().unwrap()), 300.0);
     }
 }

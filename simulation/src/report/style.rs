@@ -2,7 +2,7 @@
 
 pub const CSS: &str = r#"
 :root { color-scheme: light; --ink: #1a2230; --soft: #5a6575; --line: #d9dee6; --paper: #fff; --ground: #f5f7fa;
-  --ours: #1668b8; --ours2: #62aee8; --plain: #8a94a3; --peer: #d9730d; --bad: #c0262d; --good: #20814d; }
+  --ours: #1668b8; --plain: #8a94a3; --peer: #d9730d; --bad: #c0262d; --good: #20814d; }
 * { box-sizing: border-box; }
 body { margin: 0; background: var(--ground); color: var(--ink); font: 15px/1.5 system-ui, sans-serif; }
 main { max-width: 1240px; margin: 0 auto; padding: 24px 28px 64px; }

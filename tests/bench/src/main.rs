@@ -197,7 +197,7 @@ fn main() -> ExitCode {
 
 /// Prints the rows and appends them to `bench.jsonl`.
 fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
-    // The convergence benchmark compares with recorded results, which legitimately range from 0 ms to 10 s.
+    // The convergence benchmark compares with recorded results, some of which are over 100 times its own.
     if bench != "convergence" {
         report::check_comparisons(rows)?;
     }

@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep};
 
 use super::cell_watch::{INTERVAL, Watcher, watch_address};
 use super::gossip_cluster::{GossipCluster, Settings, member, name};
-use super::measure::start;
 use super::region::Metric;
+use super::startup::start;
 use super::statistics::ms;
 
 /// Initial number of networks per host. A host starts with one member in each.

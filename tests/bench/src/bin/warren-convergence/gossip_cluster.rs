@@ -1,5 +1,4 @@
-//! A region that runs only gossip. Agents are omitted because they would only read the resulting view. This keeps the
-//! results comparable with Docker's NetworkDB test, which omits the network driver.
+//! A region that runs only gossip. Agents are omitted because they would only read the resulting view.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -170,7 +169,7 @@ pub fn network() -> NetworkId {
 }
 
 /// The network record that a host publishes while it is in the network.
-pub fn network_record() -> Record {
+fn network_record() -> Record {
     let subnet = "10.240.0.0/22".parse().expect("a subnet");
     Record::Network(network(), NetworkRecord::new(1, 4711, subnet))
 }

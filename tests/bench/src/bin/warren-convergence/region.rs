@@ -17,7 +17,7 @@ use tests::checks::cost::{cpu_s, resident_mb};
 use tokio::time::{Instant, sleep};
 
 use super::gossip_cluster::{GossipCluster, GossipInstance, Settings, member, member_id, network};
-use super::measure::{have_equal_views, start};
+use super::startup::{have_equal_views, start};
 use super::statistics::{ms, percentile, sorted};
 
 /// Link bandwidth in bytes per second (1 Gbit/s).
@@ -84,10 +84,9 @@ impl Metric {
     /// The percentiles as a JSON object.
     pub fn json(&self) -> Value {
         let at = |percent| percentile(&self.values, percent);
-        let quantiles: Vec<f64> = (1..=100).map(at).collect();
         json!({
             "metric": self.name, "unit": self.unit, "count": self.values.len(),
-            "p50": at(50), "p90": at(90), "p99": at(99), "max": at(100), "quantiles": quantiles,
+            "p50": at(50), "p90": at(90), "p99": at(99), "max": at(100),
         })
     }
 }

@@ -3,15 +3,9 @@
 use std::io::{self, Write as _};
 use std::process::Output;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use simulation::processes;
-
-use super::change::{self, TrackedChange};
-use super::model::{MODELS, Model};
-use super::networkdb::{self, is_faster};
-use super::samples::SampleSet;
-use super::statistics::percentile;
 
 /// The measured regions: number of hosts, and whether eager push is enabled.
 const REGIONS: [(usize, bool); 5] = [(25, true), (100, true), (500, true), (1000, true), (1000, false)];
@@ -40,6 +34,8 @@ impl RegionResult {
 pub fn regions(hosts_max: usize) -> anyhow::Result<Vec<RegionResult>> {
     // Start the longest runs first.
     let regions: Vec<_> = REGIONS.into_iter().rev().filter(|(hosts, _)| *hosts <= hosts_max).collect();
+    ensure!(!regions.is_empty(), "the smallest region has {} hosts", REGIONS[0].0);
+
     let runs: Vec<Vec<String>> =
         regions.iter().map(|&(hosts, eager_push)| arguments(hosts, eager_push)).collect();
     let metrics = processes::run("regions", &runs, read)?;
@@ -51,10 +47,10 @@ pub fn regions(hosts_max: usize) -> anyhow::Result<Vec<RegionResult>> {
 /// Prints a JSON object for each result.
 ///
 /// # Errors
-/// NetworkDB's file is invalid, or stdout is closed.
-pub fn print(samples: &SampleSet, regions: &[RegionResult]) -> anyhow::Result<()> {
+/// Stdout is closed.
+pub fn print(regions: &[RegionResult]) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
-    for row in sample_rows(samples)?.into_iter().chain(regions.iter().flat_map(region_rows)) {
+    for row in regions.iter().flat_map(region_rows) {
         writeln!(out, "{row}")?;
     }
     Ok(())
@@ -84,39 +80,6 @@ fn row(metric: String, value: f64, unit: &str, peer: Option<(&str, f64)>, target
         "metric": metric, "value": value, "unit": unit,
         "peer": name, "peer_value": peer_value, "target": target,
     })
-}
-
-/// The samples, compared with NetworkDB's.
-fn sample_rows(samples: &SampleSet) -> anyhow::Result<Vec<Value>> {
-    let mut rows = Vec::new();
-    let targets = [
-        (TrackedChange::CreateEntry, [Some(10.0), Some(20.0), Some(500.0)]),
-        (TrackedChange::CreateEntryUnderChurn, [None, Some(100.0), Some(1500.0)]),
-    ];
-    let gossip_only = Model { eager_push: false, ..MODELS[0] };
-    for (change, targets) in targets {
-        let peer = networkdb::row(change, 25)?;
-        for model in [MODELS[1], MODELS[0], gossip_only] {
-            let ours = samples.row(change, 25, model);
-            for ((at, name), target) in [(50, "p50"), (90, "p90"), (100, "max")].into_iter().zip(targets) {
-                // The targets are for links with delay, which NetworkDB's test does not have.
-                let target = target.filter(|_| model == MODELS[1]);
-                let metric = format!("{}, 25 hosts, {model}: {name}", change.name());
-                let peer = Some(("NetworkDB", percentile(&peer, at)));
-                rows.push(row(metric, percentile(&ours, at), "ms", peer, target));
-            }
-        }
-    }
-    let mut slower = 0;
-    for change in change::ALL {
-        for &nodes in change.sizes() {
-            let ours = samples.row(change, nodes, MODELS[0]);
-            slower += usize::from(!is_faster(&ours, &networkdb::row(change, nodes)?));
-        }
-    }
-    let metric = "measurements slower than NetworkDB, out of 34".to_owned();
-    rows.push(row(metric, slower as f64, "rows", None, Some(0.0)));
-    Ok(rows)
 }
 
 /// Metric, percentile, target, and another product's value.
