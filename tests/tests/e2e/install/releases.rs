@@ -352,7 +352,7 @@ fn an_unreadable_journal_costs_no_container_its_network() {
 }
 
 fn previous_binary() -> PathBuf {
-    std::env::var_os("WARREN_PREVIOUS_BIN").expect("the Makefile sets WARREN_PREVIOUS_BIN").into()
+    std::env::var_os("WARREN_PREVIOUS_BIN").expect("make sets WARREN_PREVIOUS_BIN").into()
 }
 
 /// Waits until both hosts have saved all members of the other one.
