@@ -3,6 +3,8 @@
 
 #[path = "house/modules.rs"]
 mod modules;
+#[path = "house/suites.rs"]
+mod suites;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
