@@ -11,7 +11,7 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::error::Error;
-use crate::model::observed::{Observed, ObservedMember};
+use crate::model::observed::{Observed, ObservedContainer, ObservedMember};
 use crate::model::op::Op;
 use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
@@ -66,11 +66,17 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reads the state of all owned objects.
     fn observe(&self, owned: &OwnedObjects) -> impl Future<Output = Result<Observed, Error>> + Send;
 
-    /// Reads the state of these members, but not that of their network's namespace.
+    /// Reads the state of these members, but not that of their networks' namespaces. Reads each container once.
     fn observe_members(
         &self,
         members: &BTreeMap<String, OwnedMember>,
     ) -> impl Future<Output = Result<BTreeMap<String, ObservedMember>, Error>> + Send;
+
+    /// As [`Kernel::observe_members`], but reads only [their containers](ObservedMember::container).
+    fn observe_containers(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> impl Future<Output = Result<BTreeMap<String, Option<ObservedContainer>>, Error>> + Send;
 
     /// Those of these members whose nftables another program may have changed. The caller has to observe them again.
     fn touched_tables(
@@ -98,8 +104,9 @@ pub trait Kernel: Send + Sync + 'static {
         }
     }
 
-    /// Sets the namespaces that [`Kernel::changed`] reports on, and in which handshakes are kept from crossing.
-    fn watch(&self, owned: &OwnedObjects) -> impl Future<Output = ()> + Send;
+    /// Watches the namespaces that are at these `locations` now, or stops if they are not `owned`. [`Kernel::changed`] reports
+    /// on watched namespaces, and in those of networks, handshakes are kept from crossing.
+    fn watch(&self, owned: &OwnedObjects, locations: BTreeSet<Location>) -> impl Future<Output = ()> + Send;
 
     /// Waits until something changes in a watched namespace, and returns the locations of the changes. Detects changes
     /// to links, addresses, routes and FDB entries, but not to WireGuard peers, neighbours or firewall rules. Cancel
@@ -248,6 +255,13 @@ impl<K: Kernel> Kernel for Arc<K> {
         (**self).observe_members(members)
     }
 
+    fn observe_containers(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> impl Future<Output = Result<BTreeMap<String, Option<ObservedContainer>>, Error>> + Send {
+        (**self).observe_containers(members)
+    }
+
     fn touched_tables(
         &self,
         members: &BTreeMap<String, OwnedMember>,
@@ -263,8 +277,8 @@ impl<K: Kernel> Kernel for Arc<K> {
         (**self).apply_all(ops)
     }
 
-    fn watch(&self, owned: &OwnedObjects) -> impl Future<Output = ()> + Send {
-        (**self).watch(owned)
+    fn watch(&self, owned: &OwnedObjects, locations: BTreeSet<Location>) -> impl Future<Output = ()> + Send {
+        (**self).watch(owned, locations)
     }
 
     fn changed(&self) -> impl Future<Output = BTreeSet<Location>> + Send {
@@ -288,13 +302,31 @@ impl<K: Kernel> Kernel for Arc<K> {
     }
 }
 
-/// Where a kernel object changed.
+/// A namespace with owned objects, by what it is for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Location {
-    /// The network.
+pub enum Location {
+    /// The own namespace of this network.
+    Network(String),
+    /// A member's binding namespace.
+    Binding(MemberName),
+    /// A member's container, which may have other members too.
+    Container(MemberName),
+}
+
+/// Names a member in [`OwnedObjects`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberName {
+    /// Its network.
     pub network: String,
-    /// The member whose binding namespace or container changed. None for the network's own namespace.
-    pub member: Option<String>,
+    /// Its id, which is unique on the host.
+    pub id: String,
+}
+
+impl MemberName {
+    /// The member's two namespaces.
+    pub fn locations(&self) -> [Location; 2] {
+        [Location::Binding(self.clone()), Location::Container(self.clone())]
+    }
 }
 
 /// An ICMP echo request.

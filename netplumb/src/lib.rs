@@ -20,8 +20,8 @@ pub mod testing;
 
 pub use error::Error;
 pub use kernel::{
-    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
-    Traffic,
+    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, MemberName,
+    NetnsSource, Problem, Traffic,
 };
 pub use linux::netlink::probe::{Feature, can_use_vxlan_port, probe_features, vxlan_devices};
 pub use linux::netlink::{Backend, NetlinkKernel};

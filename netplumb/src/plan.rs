@@ -17,7 +17,7 @@ mod tap;
 mod tests;
 
 pub use crate::plan::diff::diff;
-pub(crate) use crate::plan::diff::diff_since;
+pub(crate) use crate::plan::diff::{NetworkInput, diff_networks};
 pub(crate) use crate::plan::peers::Baseline;
 
 use crate::model::op::Op;

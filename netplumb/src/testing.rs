@@ -338,6 +338,14 @@ impl Kernel for MemoryKernel {
         Ok(members.collect())
     }
 
+    async fn observe_containers(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> Result<BTreeMap<String, Option<ObservedContainer>>, Error> {
+        let members = self.observe_members(members).await?;
+        Ok(members.into_iter().map(|(id, member)| (id, member.container)).collect())
+    }
+
     async fn touched_tables(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeSet<String> {
         self.host().touched.extract_if(.., |id| members.contains_key(id)).collect()
     }
@@ -380,7 +388,7 @@ impl Kernel for MemoryKernel {
         Ok(())
     }
 
-    async fn watch(&self, _: &OwnedObjects) {}
+    async fn watch(&self, _: &OwnedObjects, _: BTreeSet<Location>) {}
 
     /// Never returns: [`MemoryKernel::edit`] sends no notification, so that audits have something to find.
     async fn changed(&self) -> BTreeSet<Location> {

@@ -33,6 +33,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 pub use container::set_loopback_up;
 pub use neighbour_table::NeighbourTable;
@@ -55,11 +56,11 @@ use super::{peers, traffic};
 use crate::engine::EngineClient;
 use crate::error::Error;
 use crate::kernel::{
-    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
-    Traffic, TunnelProbe, TunnelReply,
+    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, MemberName,
+    NetnsSource, Problem, Traffic, TunnelProbe, TunnelReply,
 };
 use crate::limits;
-use crate::model::observed::{Observed, ObservedMember, TAP};
+use crate::model::observed::{Observed, ObservedContainer, ObservedMember, TAP};
 use crate::model::op::Op;
 use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects};
@@ -268,6 +269,14 @@ impl Kernel for NetlinkKernel {
         self.blocking(move |host| host.observe_members(&members)).await
     }
 
+    async fn observe_containers(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> Result<BTreeMap<String, Option<ObservedContainer>>, Error> {
+        let members = members.clone();
+        self.blocking(move |host| host.observe_containers(&members)).await
+    }
+
     async fn touched_tables(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeSet<String> {
         let mut members = members.clone();
         let check = move |host: &Host| {
@@ -289,21 +298,17 @@ impl Kernel for NetlinkKernel {
         done.unwrap_or_else(|error| vec![Err(error)])
     }
 
-    async fn watch(&self, owned: &OwnedObjects) {
+    async fn watch(&self, owned: &OwnedObjects, locations: BTreeSet<Location>) {
+        if locations.is_empty() && self.watch_error().is_none() {
+            return;
+        }
+
         let owned = owned.clone();
-        let runtime = tokio::runtime::Handle::current();
+        let runtime = Handle::current();
         let watched = self.blocking(move |host| {
-            // The engine copes with handshakes that cross.
-            if matches!(host.wireguard, Wireguard::Kernel) {
-                host.tiebreaks.lock().follow(&owned, &host.namespaces, &runtime);
-            }
             host.start_watches();
-            host.watch.follow(&host.locations(&owned), &host.underlay);
-            if let Some(watch) = host.bypass_watch.get() {
-                let members = BTreeSet::from_iter(
-                    owned.networks.values().flat_map(|members| members.keys()).map(String::as_str),
-                );
-                watch.retain(|member| members.contains(member));
+            for location in locations {
+                host.follow(location, &owned, &runtime);
             }
             Ok(())
         });
@@ -397,6 +402,45 @@ impl Host {
             tracing::warn!(error, "cannot watch namespaces: only audits will find changes by other programs");
         }
         *last_error = error;
+    }
+
+    /// Watches the namespace that is at a location now, or stops if the location is not owned.
+    fn follow(&self, location: Location, owned: &OwnedObjects, runtime: &Handle) {
+        let Some(path) = self.path_of(&location, owned) else { return self.unfollow(&location) };
+
+        // The engine copes with handshakes that cross.
+        if let Location::Network(network) = &location
+            && matches!(self.wireguard, Wireguard::Kernel)
+        {
+            self.tiebreaks.lock().follow(network, &self.namespaces, runtime);
+        }
+        self.watch.add(location, &path, &self.underlay);
+    }
+
+    fn unfollow(&self, location: &Location) {
+        self.watch.remove(location);
+        if let Location::Network(network) = location {
+            self.tiebreaks.lock().stop(network);
+        }
+        if let Location::Container(member) = location
+            && let Some(watch) = self.bypass_watch.get()
+        {
+            watch.remove(&member.id);
+        }
+    }
+
+    /// The path of a location's namespace. None if it is not owned.
+    fn path_of(&self, location: &Location, owned: &OwnedObjects) -> Option<PathBuf> {
+        let directory = &self.namespaces.directory;
+        match location {
+            Location::Network(name) => owned.networks.get(name).map(|_| directory.join(fabric_name(name))),
+            Location::Binding(MemberName { network, id }) => {
+                owned.member(network, id).map(|_| directory.join(binding_name(id)))
+            }
+            Location::Container(MemberName { network, id }) => {
+                owned.member(network, id).map(|member| member.interface.netns.path.clone())
+            }
+        }
     }
 
     fn underlay_mtu(&self, address: IpAddr) -> Result<u32, Error> {

@@ -220,20 +220,24 @@ pub fn port_name(member: &str) -> String {
 impl Observed {
     /// Updates the state as `op` does when it succeeds. Ignores ops on objects whose parent does not exist.
     pub fn apply(&mut self, op: &Op) {
-        let network = self.networks.entry(op.network().to_owned()).or_default();
+        self.networks.entry(op.network().to_owned()).or_default().apply(op);
+    }
+}
+
+impl ObservedNetwork {
+    /// As [`Observed::apply`], for an op of this network.
+    pub(crate) fn apply(&mut self, op: &Op) {
         match op {
-            Op::Fabric { change, .. } => network.apply_fabric(change),
-            Op::Binding { member, change, .. } => network.apply_member(member, change),
+            Op::Fabric { change, .. } => self.apply_fabric(change),
+            Op::Binding { member, change, .. } => self.apply_member(member, change),
             Op::Container { member, change, .. } => {
-                if let Some(container) = &mut network.members.entry(member.clone()).or_default().container {
+                if let Some(container) = &mut self.members.entry(member.clone()).or_default().container {
                     container.apply(change);
                 }
             }
         }
     }
-}
 
-impl ObservedNetwork {
     fn apply_fabric(&mut self, change: &FabricChange) {
         match (change, &mut self.fabric) {
             (FabricChange::Namespace { alias }, fabric) => {

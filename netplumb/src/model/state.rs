@@ -68,6 +68,11 @@ impl OwnedObjects {
     pub fn of_network(name: &str, members: BTreeMap<String, OwnedMember>) -> OwnedObjects {
         OwnedObjects { networks: OrdMap::unit(name.to_owned(), Arc::new(members)) }
     }
+
+    /// A member of a network, if it is owned.
+    pub fn member(&self, network: &str, id: &str) -> Option<&OwnedMember> {
+        self.networks.get(network)?.get(id)
+    }
 }
 
 /// Where to find a member's objects in its container. While the member is in the desired state, the namespace and

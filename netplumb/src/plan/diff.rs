@@ -26,27 +26,39 @@ const CHUNK: usize = 256;
 /// Plans the ops that turn `observed` into `desired`. Only looks at objects in `owned`: networks and members
 /// that are not in the journal yet are left out.
 pub fn diff(observed: &Observed, desired: &Desired, owned: &OwnedObjects, prune: Prune) -> Plan {
-    diff_since(&BTreeMap::new(), observed, desired, owned, prune)
+    let empty = ObservedNetwork::default();
+    let networks = owned.networks.iter().map(|(name, owned)| NetworkInput {
+        name,
+        observed: observed.networks.get(name).unwrap_or(&empty),
+        desired: desired.networks.get(name).map(|network| &**network),
+        owned,
+        baseline: None,
+    });
+    diff_networks(networks, prune)
 }
 
-/// The same plan as that of [`diff`], but faster for the networks that have a baseline.
-pub(crate) fn diff_since(
-    baselines: &BTreeMap<String, Baseline>,
-    observed: &Observed,
-    desired: &Desired,
-    owned: &OwnedObjects,
-    prune: Prune,
-) -> Plan {
-    let empty = ObservedNetwork::default();
+/// What the ops of one network are planned from.
+pub(crate) struct NetworkInput<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) observed: &'a ObservedNetwork,
+    /// None if the network is to be removed.
+    pub(crate) desired: Option<&'a Network>,
+    pub(crate) owned: &'a BTreeMap<String, OwnedMember>,
+    /// Gives the same plan, but faster.
+    pub(crate) baseline: Option<&'a Baseline>,
+}
+
+/// As [`diff`], for these networks.
+pub(crate) fn diff_networks<'a>(networks: impl IntoIterator<Item = NetworkInput<'a>>, prune: Prune) -> Plan {
     let mut plan = PlanStages::default();
-    for (name, owned_members) in &owned.networks {
-        let current = observed.networks.get(name).unwrap_or(&empty);
-        let mut diff = NetworkDiff { network: name, prune, stages: &mut plan };
-        match desired.networks.get(name) {
-            Some(network) => diff.network(current, network, owned_members, baselines.get(name)),
-            None => diff.remove_network(current, owned_members),
+    for input in networks {
+        let mut diff = NetworkDiff { network: input.name, prune, stages: &mut plan };
+        match input.desired {
+            Some(network) => diff.network(input.observed, network, input.owned, input.baseline),
+            None => diff.remove_network(input.observed, input.owned),
         }
     }
+
     let PlanStages { removals, additions, neighbours, peers } = plan;
     Plan { ops: [removals, additions, neighbours, peers].into_iter().flatten().collect() }
 }

@@ -1,5 +1,7 @@
 //! What a reconciliation has done.
 
+use std::collections::BTreeSet;
+
 use crate::error::Error;
 use crate::model::op::{ContainerChange, Op};
 
@@ -38,6 +40,12 @@ impl Report {
     /// Number of ops that the kernel applied.
     pub fn applied(&self) -> usize {
         self.results.iter().filter(|result| matches!(result.outcome, Outcome::Done)).count()
+    }
+
+    /// The networks in which an op or an observation has failed.
+    pub fn failed_networks(&self) -> BTreeSet<&str> {
+        let unobserved = self.unobserved.iter().map(|(name, _)| name.as_str());
+        unobserved.chain(self.errors().map(|(op, _)| op.network())).collect()
     }
 
     /// The first error that affects this member: on one of its own objects, or on one it shares with the network's

@@ -1,8 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::error::Error;
+use crate::model::observed::Observed;
 use crate::model::op::ContainerChange;
+use crate::model::state::PublicKey;
 use crate::model::tables::Installed;
 use crate::plan::fixtures::*;
 use crate::testing::MemoryKernel;
@@ -110,8 +111,8 @@ impl Handshakes {
         written_peers(&block_on(self.0.reconcile(&Self::desired(remote), &all_owned(), Prune::All)))
     }
 
-    fn audit(&mut self, remote: Remote) -> Vec<bool> {
-        written_peers(&block_on(self.0.audit(&Self::desired(remote), &all_owned(), Prune::All)))
+    fn audit(&mut self) -> Vec<bool> {
+        written_peers(&block_on(self.0.audit()))
     }
 }
 
@@ -130,7 +131,7 @@ fn a_peer_that_becomes_ready_gets_exactly_one_handshake() {
     assert_eq!(member.reconcile(Remote::Quiet), [false]);
     assert_eq!(member.reconcile(Remote::Initiate), [true]);
     assert_eq!(member.reconcile(Remote::Initiate), []);
-    assert_eq!(member.audit(Remote::Initiate), []);
+    assert_eq!(member.audit(), []);
     assert_eq!(member.reconcile(Remote::Quiet), [], "clearing the handshake flag does not update the peer");
 }
 
@@ -149,7 +150,7 @@ fn a_new_interface_does_not_initiate_handshakes() {
     let mut member = Handshakes::new();
     for attempt in ["first", "after the network was removed"] {
         assert_eq!(member.reconcile(Remote::Initiate), [false], "{attempt}");
-        assert_eq!(member.audit(Remote::Initiate), [], "{attempt}");
+        assert_eq!(member.audit(), [], "{attempt}");
         block_on(member.0.reconcile(&Desired::default(), &all_owned(), Prune::All));
     }
 }
@@ -181,7 +182,7 @@ fn in_a_large_network_an_audit_checks_all_tables_and_the_peers_of_one_member() {
             let members = state.networks.values_mut().flat_map(|network| network.members.values_mut());
             members.filter_map(|member| member.container.as_mut()).for_each(damage);
         });
-        let report = block_on(reconciler.audit(&desired, &owned, Prune::All));
+        let report = block_on(reconciler.audit());
         report.drift.iter().filter_map(Op::member).collect::<BTreeSet<_>>().len()
     };
     assert_eq!(repaired_after(|container| container.guard = None), 2);
@@ -205,17 +206,15 @@ fn three_members() -> (Reconciler<MemoryKernel>, Desired) {
 }
 
 fn at(slot: u8) -> Location {
-    Location { network: NETWORKS[0].to_owned(), member: Some(member_id(0, slot)) }
+    Location::Binding(MemberName { network: NETWORKS[0].to_owned(), id: member_id(0, slot) })
 }
 
 #[test]
 fn an_interrupted_check_observes_one_member_and_forgets_none() {
-    let (mut reconciler, desired) = three_members();
+    let (mut reconciler, _) = three_members();
     reconciler.kernel.edit(|state| damage(state, 0, 2, 9));
     reconciler.suspect((0..3).map(at).collect());
-    let has_repaired = [(); 3].map(|()| {
-        !block_on(reconciler.check((&desired, &all_owned(), Prune::All), || true)).drift.is_empty()
-    });
+    let has_repaired = [(); 3].map(|()| !block_on(reconciler.check(|| true)).drift.is_empty());
     assert_eq!((has_repaired, reconciler.has_suspects()), ([false, false, true], false));
 }
 
@@ -224,10 +223,10 @@ fn an_interrupted_check_observes_one_member_and_forgets_none() {
 fn neither_a_new_member_nor_a_failing_container_makes_all_members_be_read() {
     let (mut reconciler, desired) = three_members();
     reconciler.kernel.edit(|state| damage(state, 0, 0, 9));
-    reconciler.known.networks.get_mut(NETWORKS[0]).unwrap().members.remove(&member_id(0, 2));
+    reconciler.forget(&Scope { network: NETWORKS[0].to_owned(), member: Some(member_id(0, 2)) });
     reconciler.kernel.stop_container(netns(0, 1).path);
     reconciler.suspect([at(1)].into());
-    assert!(!block_on(reconciler.check((&desired, &all_owned(), Prune::All), || false)).is_clean());
+    assert!(!block_on(reconciler.check(|| false)).is_clean());
     block_on(reconciler.reconcile(&desired, &all_owned(), Prune::All));
     assert_eq!(first_container(&reconciler.kernel).guard, None);
 }
@@ -252,7 +251,7 @@ proptest! {
             network.peers.values_mut().take(2).for_each(|peer| peer.initiate_handshake = event == 1);
             network.members.values_mut().take(1).for_each(|first| (first.address_conflict, first.awaiting_runtime) = (event == 2, event == 3));
             let (desired, prune) = (one_network(network), if event == 4 { Prune::LocalOnly } else { Prune::All });
-            both[1].baselines.clear();
+            both[1].networks.values_mut().for_each(NetworkUnit::distrust_baseline);
             let [shared, single] = both.each_mut().map(|reconciler| {
                 let count = std::sync::atomic::AtomicUsize::new(0);
                 reconciler.kernel.set_fault(move |_| {
@@ -260,7 +259,7 @@ proptest! {
                 });
                 if event == 5 {
                     reconciler.kernel.edit(|state| damage(state, 0, slot as u8 % MEMBERS, kind));
-                    block_on(reconciler.audit(&desired, &all_owned(), prune));
+                    block_on(reconciler.audit());
                 }
                 let report = block_on(reconciler.reconcile(&desired, &all_owned(), prune));
                 (Vec::from_iter(report.results.into_iter().map(|result| result.op)), reconciler.kernel.state())

@@ -179,8 +179,7 @@ async fn without_the_wireguard_interface_no_packet_leaves_unencrypted() {
     assert_eq!(answer.raw_os_error(), Some(libc::EHOSTUNREACH));
     assert!(container.run("ip route get 1.1.1.1").contains("dev eth0"), "other routes still work");
 
-    let desired = world.desired(0);
-    let report = world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await;
+    let report = world.reconcilers[0].audit().await;
     assert_clean(&report);
     assert_eq!(report.drift.iter().filter(|op| op.kind() == "interface").count(), 1);
     world.assert_settled(0).await;

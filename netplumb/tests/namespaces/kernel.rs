@@ -316,7 +316,7 @@ async fn objects_of_a_stopped_container_can_be_removed<T: Twin>() {
         kernel.inspect_container(&NetnsSource::Path(netns.path.clone())).await,
         Err(Error::NetnsGone(_))
     ));
-    let report = reconciler.audit(&desired, &journal, Prune::All).await;
+    let report = reconciler.audit().await;
     assert!(matches!(report.member_error(NETWORK, "a"), Some(Error::NetnsGone(_))), "{report:?}");
     // Removals in a missing namespace succeed.
     let interface = netplumb::state::InterfaceRef { netns: netns.clone(), ifname: "wg0".to_owned() };
@@ -370,14 +370,14 @@ async fn drift_is_reported_and_repaired<T: Twin>() {
     let journal = owned_objects(&desired);
     let mut reconciler = Reconciler::new(kernel.clone());
     assert!(reconciler.reconcile(&desired, &journal, Prune::All).await.is_clean());
-    assert!(reconciler.audit(&desired, &journal, Prune::All).await.drift.is_empty());
+    assert!(reconciler.audit().await.drift.is_empty());
     twin.forge_fdb_entry(identities[1].mac());
     assert_eq!(
-        reconciler.reconcile(&desired, &journal, Prune::All).await.applied(),
+        reconciler.reconcile(&desired, &journal, Prune::LocalOnly).await.applied(),
         0,
         "only an audit detects the drift"
     );
-    let report = reconciler.audit(&desired, &journal, Prune::LocalOnly).await;
+    let report = reconciler.audit().await;
     assert_eq!(report.drift.iter().map(|op| op.kind()).collect::<Vec<_>>(), ["fdb"]);
     assert!(report.is_clean());
     assert_eq!(pending_ops(&kernel, &desired, &journal, Prune::All).await, [""; 0]);

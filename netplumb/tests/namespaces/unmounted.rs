@@ -4,11 +4,10 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 
-use netplumb::plan::Prune;
 use rustix::mount::{UnmountFlags, unmount};
 
 use crate::datapath::{World, assert_clean};
-use crate::lab::{Host, NETWORK, owned_objects};
+use crate::lab::{Host, NETWORK};
 
 const NAMESPACES: [&str; 2] = ["net-pn-1", "bind-a"];
 
@@ -20,8 +19,7 @@ async fn connected() -> World {
 }
 
 async fn assert_repaired(world: &mut World) {
-    let desired = world.desired(0);
-    assert_clean(&world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await);
+    assert_clean(&world.reconcilers[0].audit().await);
     world.assert_settled(0).await;
     assert!(world.ping(56));
 }

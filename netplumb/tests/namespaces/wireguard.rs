@@ -129,13 +129,12 @@ async fn interfaces_that_are_not_owned_are_never_created_or_changed() {
     for op in &ops {
         world.hosts[0].kernel.apply(op).await.unwrap_err();
     }
-    let desired = world.desired(0);
-    let report = world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await;
+    let report = world.reconcilers[0].audit().await;
     assert!(matches!(report.member_error(NETWORK, "a"), Some(Error::NameTaken { .. })), "{report:?}");
     assert_eq!(container.run("wg show wg0 dump; ip -d link show wg0"), before);
     assert!(!world.hosts[0].space.succeeds("ip link show wg0"));
     container.run("ip link del wg0");
-    assert_clean(&world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await);
+    assert_clean(&world.reconcilers[0].audit().await);
     assert!(world.ping(56));
 }
 
@@ -150,9 +149,8 @@ async fn an_interface_is_recreated_with_its_binding_namespace() {
     let index = |world: &World| world.containers[0].run("cat /proc/net/dev_snmp6/wg0 | head -1");
     let before = index(&world);
     rustix::mount::unmount(&binding, rustix::mount::UnmountFlags::DETACH).unwrap();
-    let desired = world.desired(0);
     // The audit must succeed even though the reconciler's cached socket still belongs to the old namespace.
-    let report = world.reconcilers[0].audit(&desired, &owned_objects(&desired), Prune::All).await;
+    let report = world.reconcilers[0].audit().await;
     assert_clean(&report);
     assert!(report.drift.iter().any(|op| op.kind() == "interface"), "{report:?}");
     assert_ne!(index(&world), before);

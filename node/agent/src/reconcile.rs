@@ -50,7 +50,7 @@ pub(super) async fn reconcile<K: Kernel>(
     let mut audit = AuditTimes { next: Instant::now() + AUDIT_PERIOD, spent: None };
     let (mut flushed, mut altered) = (BTreeMap::new(), BTreeMap::new());
     let mut changes = ReportedChanges::default();
-    let (mut reached, mut watched) = (0, Arc::default());
+    let mut target = Target::default();
     loop {
         let check = changes.due();
         let trigger = tokio::select! {
@@ -69,17 +69,17 @@ pub(super) async fn reconcile<K: Kernel>(
             }
             () = std::future::ready(()), if reconciler.has_suspects() => Trigger::Changes(BTreeSet::new()),
         };
-        // Only a full reconciliation marks a new target as seen, so checks and audits never cause a target to be
-        // skipped.
+        // Checks and audits keep to the last target, so they never cause a new one to be skipped.
         let is_complete = matches!(trigger, Trigger::Target);
-        let target = if is_complete { targets.borrow_and_update().clone() } else { targets.borrow().clone() };
+        if is_complete {
+            target = targets.borrow_and_update().clone();
+        }
         if target.revision == 0 {
             audit.next = Instant::now() + AUDIT_PERIOD;
             continue;
         }
         let started = Instant::now();
-        let is_audit = matches!(trigger, Trigger::Audit);
-        if is_audit {
+        if matches!(trigger, Trigger::Audit) {
             audit = AuditTimes { next: started + AUDIT_PERIOD, spent: audit.spent.or(Some(Duration::ZERO)) };
         }
         let is_interrupted = || targets.has_changed().unwrap_or(true);
@@ -90,10 +90,10 @@ pub(super) async fn reconcile<K: Kernel>(
         report_repairs(&report, &target.names, &mut flushed, started);
         note_altered_tables(&report, &mut altered, started);
         if is_complete {
-            reached = target.revision;
             changes.last_reconciliation = Some(Instant::now());
-        } else if retry.is_some() || reached != target.revision {
+        } else if retry.is_some() {
             // Do not publish this report, because it omits the networks that still have to be reconciled.
+            reconciler.watch().await;
             continue;
         }
         let reported = KernelStatus {
@@ -105,19 +105,13 @@ pub(super) async fn reconcile<K: Kernel>(
         for error in &reported.errors {
             tracing::warn!(revision = target.revision, "{error}");
         }
-        let is_retry = retry.is_some();
         (retry, backoff) = if reported.errors.is_empty() {
             (None, BACKOFF.0)
         } else {
             (Some(Instant::now() + backoff), (backoff * 2).min(BACKOFF.1))
         };
         status.send_replace(Arc::new(reported));
-        // A repair or a retry may have replaced a namespace, and so may another program.
-        let has_repaired = !is_complete && !report.results.is_empty();
-        if is_audit || has_repaired || is_retry || watched != target.owned {
-            watched = target.owned;
-            reconciler.kernel().watch(&watched).await;
-        }
+        reconciler.watch().await;
     }
 }
 
@@ -130,10 +124,10 @@ async fn run<K: Kernel>(
 ) -> Report {
     match trigger {
         Trigger::Target => return reconciler.reconcile(&target.desired, &target.owned, target.prune).await,
-        Trigger::Audit => reconciler.begin_audit(&target.desired, &target.owned).await,
+        Trigger::Audit => reconciler.begin_audit().await,
         Trigger::Changes(locations) => reconciler.suspect(locations),
     }
-    reconciler.check((&target.desired, &target.owned, target.prune), is_interrupted).await
+    reconciler.check(is_interrupted).await
 }
 
 struct AuditTimes {
@@ -183,12 +177,17 @@ fn note_altered_tables(
 }
 
 fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
-    let (stable, unbalanced) =
-        (target.stable.clone(), report.unbalanced().filter_map(|id| id.parse().ok()).collect());
-    let mut status =
-        KernelStatus { revision: target.revision, stable, unbalanced, ..KernelStatus::default() };
-    let has_errors = !report.unobserved.is_empty() || report.errors().next().is_some();
-    for (network, members) in target.owned.networks.iter().filter(|_| has_errors) {
+    let mut status = KernelStatus {
+        revision: target.revision,
+        stable: target.stable.clone(),
+        unbalanced: report.unbalanced().filter_map(|id| id.parse().ok()).collect(),
+        unremoved: report.failed_peer_removal().map(ToString::to_string),
+        errors: target.names.errors(report),
+        ..KernelStatus::default()
+    };
+
+    for network in report.failed_networks() {
+        let Some(members) = target.owned.networks.get(network) else { continue };
         for id in members.keys() {
             if let (Some(error), Ok(member)) = (report.member_error(network, id), id.parse()) {
                 status.failed.insert(member, Error::from(error));
@@ -198,8 +197,6 @@ fn kernel_status(target: &Target, report: &Report) -> KernelStatus {
             }
         }
     }
-    status.unremoved = report.failed_peer_removal().map(ToString::to_string);
-    status.errors = target.names.errors(report);
     status
 }
 

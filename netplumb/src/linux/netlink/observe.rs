@@ -1,7 +1,6 @@
 //! Reads the state and traffic of owned objects.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use super::link::{BRIDGE, ETHERNET, LOOPBACK, VXLAN};
 use super::socket::Rtnl;
 use super::{Host, binding_name, fabric_name};
 use crate::error::Error;
-use crate::kernel::{Location, Traffic};
+use crate::kernel::Traffic;
 use crate::linux::netns;
 use crate::model::observed::{
     Bridge, Ethernet, Observed, ObservedBinding, ObservedContainer, ObservedFabric, ObservedMember,
@@ -35,14 +34,27 @@ impl Host {
         &self,
         owned_members: &BTreeMap<String, OwnedMember>,
     ) -> Result<BTreeMap<String, ObservedMember>, Error> {
+        // In this order, a cut by the bypass watch is never seen without its cause, and so is not undone.
         let mut members = BTreeMap::new();
-        for (id, owned_member) in owned_members {
-            // In this order, a cut by the bypass watch is never seen without its cause, and so is not undone.
-            let binding = self.observe_binding(id)?;
-            let container = self.observe_container(id, owned_member)?;
-            members.insert(id.clone(), ObservedMember { binding, container });
+        for id in owned_members.keys() {
+            members
+                .insert(id.clone(), ObservedMember { binding: self.observe_binding(id)?, container: None });
+        }
+        for (id, container) in self.observe_containers(owned_members)? {
+            members.entry(id).or_default().container = container;
         }
         Ok(members)
+    }
+
+    pub(super) fn observe_containers(
+        &self,
+        members: &BTreeMap<String, OwnedMember>,
+    ) -> Result<BTreeMap<String, Option<ObservedContainer>>, Error> {
+        let mut observed = BTreeMap::new();
+        for (id, member) in members {
+            observed.insert(id.clone(), self.observe_container(id, member)?);
+        }
+        Ok(observed)
     }
 
     /// Also starts to watch the container's addresses, before any op can give the member a peer.
@@ -148,22 +160,5 @@ impl Host {
             }
         }
         traffic
-    }
-
-    /// The network and member that each namespace belongs to, by path.
-    pub(super) fn locations(&self, owned: &OwnedObjects) -> BTreeMap<OsString, BTreeSet<Location>> {
-        let mut locations: BTreeMap<OsString, BTreeSet<Location>> = BTreeMap::new();
-        let directory = &self.namespaces.directory;
-        for (network, owned_members) in &owned.networks {
-            let location =
-                |member: Option<&String>| Location { network: network.clone(), member: member.cloned() };
-            locations.entry(directory.join(fabric_name(network)).into()).or_default().insert(location(None));
-            for (id, owned_member) in owned_members.iter() {
-                for path in [directory.join(binding_name(id)), owned_member.interface.netns.path.clone()] {
-                    locations.entry(path.into()).or_default().insert(location(Some(id)));
-                }
-            }
-        }
-        locations
     }
 }

@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use super::fabric_name;
 use crate::linux::netns::{self, Namespaces};
 use crate::linux::nft::tiebreak::Tiebreak;
-use crate::model::state::OwnedObjects;
 
 /// How long hosts may need to learn a member's new key.
 const KEY_CHANGE: Duration = Duration::from_secs(1);
@@ -22,13 +21,15 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Tiebreaks {
-    /// By the inode of their namespace.
-    tasks: BTreeMap<u64, TiebreakTask>,
+    /// By network.
+    tasks: BTreeMap<String, TiebreakTask>,
     key_changed: watch::Sender<Option<Instant>>,
 }
 
 /// Dropping it ends the task.
 struct TiebreakTask {
+    /// Of its namespace.
+    inode: u64,
     _stop: oneshot::Sender<()>,
     failure: Arc<OnceLock<Failure>>,
 }
@@ -39,19 +40,19 @@ struct Failure {
 }
 
 impl Tiebreaks {
-    /// Serves exactly the current namespaces of the owned networks, and tries failed ones again.
-    pub(super) fn follow(&mut self, owned: &OwnedObjects, namespaces: &Namespaces, runtime: &Handle) {
-        let mut former = std::mem::take(&mut self.tasks);
-        former
-            .retain(|_, task| task.failure.get().is_none_or(|failure| failure.time.elapsed() < RETRY_PAUSE));
+    /// Serves the current namespace of a network, and tries again after a failure.
+    pub(super) fn follow(&mut self, network: &str, namespaces: &Namespaces, runtime: &Handle) {
+        let former = self.tasks.remove(network);
+        let Ok(Some(netns)) = namespaces.open(&fabric_name(network)) else { return };
+        let Ok(file) = rustix::fs::fstat(&netns) else { return };
 
-        for network in owned.networks.keys() {
-            let Ok(Some(netns)) = namespaces.open(&fabric_name(network)) else { continue };
-            let Ok(file) = rustix::fs::fstat(&netns) else { continue };
+        let kept = former.filter(|task| task.inode == file.st_ino && !task.is_due_for_retry());
+        let task = kept.unwrap_or_else(|| self.start(&netns, file.st_ino, runtime));
+        self.tasks.insert(network.to_owned(), task);
+    }
 
-            let task = former.remove(&file.st_ino).unwrap_or_else(|| self.start(&netns, runtime));
-            self.tasks.insert(file.st_ino, task);
-        }
+    pub(super) fn stop(&mut self, network: &str) {
+        self.tasks.remove(network);
     }
 
     /// The first initiation with a new key is usually lost, and open connections wait for the one that follows it.
@@ -65,7 +66,7 @@ impl Tiebreaks {
         Some(failure.error.to_string())
     }
 
-    fn start(&self, netns: &OwnedFd, runtime: &Handle) -> TiebreakTask {
+    fn start(&self, netns: &OwnedFd, inode: u64, runtime: &Handle) -> TiebreakTask {
         let (stop, stopped) = oneshot::channel();
         let failure = Arc::new(OnceLock::new());
 
@@ -75,7 +76,13 @@ impl Tiebreaks {
             }
             Err(error) => note_failure(&failure, error),
         }
-        TiebreakTask { _stop: stop, failure }
+        TiebreakTask { inode, _stop: stop, failure }
+    }
+}
+
+impl TiebreakTask {
+    fn is_due_for_retry(&self) -> bool {
+        self.failure.get().is_some_and(|failure| failure.time.elapsed() >= RETRY_PAUSE)
     }
 }
 

@@ -5,7 +5,6 @@
 //! namespace to observe again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
@@ -45,17 +44,44 @@ const BUFFER_BYTES: usize = 4 << 20;
 pub(crate) struct NamespaceWatch {
     socket: OnceLock<Socket>,
     ready: OnceLock<Option<AsyncFd<OwnedFd>>>,
-    /// By path. Paths are stored as strings, which compare much faster.
-    watched: Mutex<BTreeMap<OsString, WatchedNetns>>,
+    watched: Mutex<WatchedNamespaces>,
     /// Notified when a link, address or route in the host's own namespace changes.
     underlay: Notify,
 }
 
-/// A watched namespace.
+/// Several locations may be the same namespace.
+#[derive(Default)]
+struct WatchedNamespaces {
+    by_location: BTreeMap<Location, WatchedNetns>,
+    by_nsid: BTreeMap<i32, BTreeSet<Location>>,
+}
+
 struct WatchedNetns {
     inode: u64,
     nsid: i32,
-    locations: BTreeSet<Location>,
+}
+
+impl WatchedNamespaces {
+    fn insert(&mut self, location: Location, netns: WatchedNetns) {
+        self.remove(&location);
+        self.by_nsid.entry(netns.nsid).or_default().insert(location.clone());
+        self.by_location.insert(location, netns);
+    }
+
+    fn remove(&mut self, location: &Location) {
+        let Some(netns) = self.by_location.remove(location) else { return };
+        let Some(locations) = self.by_nsid.get_mut(&netns.nsid) else { return };
+        locations.remove(location);
+        if locations.is_empty() {
+            self.by_nsid.remove(&netns.nsid);
+        }
+    }
+
+    fn remove_netns(&mut self, nsid: i32) {
+        for location in self.by_nsid.remove(&nsid).unwrap_or_default() {
+            self.by_location.remove(&location);
+        }
+    }
 }
 
 impl NamespaceWatch {
@@ -67,26 +93,26 @@ impl NamespaceWatch {
         Ok(())
     }
 
-    /// Watches exactly the namespaces at these paths.
-    pub(crate) fn follow(&self, wanted: &BTreeMap<OsString, BTreeSet<Location>>, host: &Mutex<Rtnl>) {
+    /// Reports the changes in the namespace at `path` as changes at `location`, in place of those in its former one.
+    pub(crate) fn add(&self, location: Location, path: &Path, host: &Mutex<Rtnl>) {
         if self.socket.get().is_none() {
             return;
         }
+        let Ok(inode) = fs::metadata(path).map(|found| found.ino()) else { return };
         let mut watched = self.watched.lock();
-        watched.retain(|path, _| wanted.contains_key(path));
-        for (path, locations) in wanted {
-            let Ok(inode) = fs::metadata(path).map(|found| found.ino()) else { continue };
-            let kept = watched.get(path).filter(|netns| netns.inode == inode).map(|netns| netns.nsid);
-            let nsid = kept.map_or_else(|| netns_id(path.as_ref(), host), Ok);
-            match nsid {
-                Ok(nsid) => {
-                    _ = watched
-                        .insert(path.clone(), WatchedNetns { inode, nsid, locations: locations.clone() })
-                }
-                // The error is harmless: either the namespace was just removed, or the next audit will check it.
-                Err(error) => tracing::debug!(path = %path.display(), %error, "cannot watch a namespace"),
-            }
+        if watched.by_location.get(&location).is_some_and(|netns| netns.inode == inode) {
+            return;
         }
+
+        match netns_id(path, host) {
+            Ok(nsid) => watched.insert(location, WatchedNetns { inode, nsid }),
+            // The error is harmless: either the namespace was just removed, or the next audit will check it.
+            Err(error) => tracing::debug!(path = %path.display(), %error, "cannot watch a namespace"),
+        }
+    }
+
+    pub(crate) fn remove(&self, location: &Location) {
+        self.watched.lock().remove(location);
     }
 
     /// Waits until something changes. Never returns if the socket is not open yet.
@@ -113,15 +139,15 @@ impl NamespaceWatch {
 
     /// Reads all pending messages.
     fn drain(&self) -> BTreeSet<Location> {
-        let mut locations = BTreeSet::new();
-        let Some(socket) = self.socket.get() else { return locations };
+        let Some(socket) = self.socket.get() else { return BTreeSet::new() };
         let mut buffer = vec![0; 64 * 1024];
+        let mut locations = BTreeSet::new();
         loop {
             match receive(socket.as_fd(), &mut buffer) {
                 Ok((length, nsid)) => self.collect_changes(&buffer[..length], nsid, &mut locations),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
-                    locations.extend(self.watched.lock().values().flat_map(|netns| netns.locations.clone()));
+                    locations.extend(self.watched.lock().by_location.keys().cloned());
                     self.underlay.notify_one();
                 }
                 Err(_) => return locations,
@@ -134,9 +160,7 @@ impl NamespaceWatch {
         for message in messages(bytes) {
             match nsid {
                 Some(nsid) if is_relevant(message) => {
-                    let watched = self.watched.lock();
-                    let matching = watched.values().filter(|netns| netns.nsid == nsid);
-                    locations.extend(matching.flat_map(|netns| netns.locations.clone()));
+                    locations.extend(self.watched.lock().by_nsid.get(&nsid).into_iter().flatten().cloned());
                 }
                 Some(_) => {}
                 None => {
@@ -156,7 +180,7 @@ impl NamespaceWatch {
             parsed
             && let Some(gone) = id(&gone)
         {
-            self.watched.lock().retain(|_, netns| netns.nsid != gone);
+            self.watched.lock().remove_netns(gone);
         }
     }
 }

@@ -95,9 +95,9 @@ impl BypassWatch {
         self.ring();
     }
 
-    /// Forgets the members for which `is_owned` is false.
-    pub(in crate::linux::netlink) fn retain(&self, is_owned: impl Fn(&str) -> bool) {
-        self.members.lock().retain(|member, _| is_owned(member));
+    /// Stops watching a member.
+    pub(in crate::linux::netlink) fn remove(&self, member: &str) {
+        self.members.lock().remove(member);
     }
 
     fn ring(&self) {
