@@ -164,9 +164,7 @@ fn guard(chain: &str, rules: &GuardRules, mapping: PortMapping) -> TableContent 
 
 /// The table without the chains of other members.
 fn part_of(table: &FoundTable, chain: &str) -> FoundTable {
-    let mut part = table.clone();
-    part.chains.retain(|name, _| [chain, DNS, DNS_NAT].contains(&name.as_str()));
-    part
+    table.with_chains(&[chain, DNS, DNS_NAT])
 }
 
 /// A member's guard, unless another program has changed it.

@@ -18,14 +18,17 @@ use crate::error::Error;
 use crate::kernel::{Container, Route};
 use crate::linux::netns;
 use crate::linux::nft;
-use crate::linux::nft::tables::{FoundTables, MemberTables};
+use crate::linux::nft::tables::MemberTables;
 use crate::model::observed::ObservedContainer;
 use crate::model::op::ContainerChange;
-use crate::model::state::{InterfaceRef, NetnsRef};
+use crate::model::state::{InterfaceRef, NetnsRef, OwnedMember};
 use crate::model::tables::{Balancer, STABLE_RANGE};
 
 /// What keeps a host's WireGuard interfaces and tables.
 pub(super) type Tools<'a> = (&'a Wireguard, &'a MemberTables);
+
+/// Members that share a container, by id.
+pub(super) type ContainerMembers<'a> = BTreeMap<&'a str, &'a OwnedMember>;
 
 /// Applies one change. [`ContainerChange::Interface`] needs the binding namespace, so the caller applies it.
 pub(crate) fn apply(
@@ -250,60 +253,76 @@ impl ContainerSession<'_> {
     }
 }
 
-/// Reads a member's objects in its container, ignoring the `unreachable` routes for `other_prefixes`, which belong to
-/// the container's other networks. None if the namespace no longer exists or was replaced.
-pub(crate) fn observe(
+/// Reads the objects of members in their container, and what they share only once. Ignores the `unreachable` routes for a
+/// member's `other_prefixes`. Empty if the namespace no longer exists or was replaced.
+pub(crate) fn observe<'a>(
     (wireguard, tables): Tools<'_>,
-    member: &str,
-    interface: &InterfaceRef,
-    other_prefixes: &BTreeSet<IpNet>,
-) -> Result<Option<ObservedContainer>, Error> {
-    let seen = interface.netns.enter(|| -> Result<ObservedContainer, Error> {
-        let failed = |error| Error::kernel(format!("observe {}", interface.netns.path.display()), error);
-        let mut rtnl = Rtnl::open().map_err(failed)?;
-        let mut container = observe_objects(&mut rtnl, wireguard, member, interface).map_err(failed)?;
-        container.unreachable.retain(|prefix| !other_prefixes.contains(prefix));
-        let FoundTables { guard, has_flows, balancer, filter } = tables.observe(member, &interface.ifname)?;
-        let counts_flows = guard.is_some() && has_flows;
-        Ok(ObservedContainer { guard, counts_flows, balancer, filter, ..container })
+    netns: &NetnsRef,
+    members: &ContainerMembers<'a>,
+) -> Result<BTreeMap<&'a str, ObservedContainer>, Error> {
+    let seen = netns.enter(|| {
+        let failed = |error| Error::kernel(format!("observe {}", netns.path.display()), error);
+        let mut observed = observe_objects(wireguard, members).map_err(failed)?;
+
+        let ifnames = members.iter().map(|(id, member)| (*id, member.interface.ifname.as_str())).collect();
+        for (id, found) in tables.observe(&ifnames)? {
+            let container = observed.entry(id).or_default();
+            container.counts_flows = found.guard.is_some() && found.has_flows;
+            container.guard = found.guard;
+            container.balancer = found.balancer;
+            container.filter = found.filter;
+        }
+        Ok(observed)
     });
     match seen {
-        Ok(container) => container.map(Some),
-        Err(Error::NetnsGone(_) | Error::NetnsRecycled(_)) => Ok(None),
+        Ok(observed) => observed,
+        Err(Error::NetnsGone(_) | Error::NetnsRecycled(_)) => Ok(BTreeMap::new()),
         Err(error) => Err(error),
     }
 }
 
-fn observe_objects(
-    rtnl: &mut Rtnl,
+/// Reads everything but nftables, in the calling thread's namespace.
+fn observe_objects<'a>(
     wireguard: &Wireguard,
-    member: &str,
-    interface: &InterfaceRef,
-) -> io::Result<ObservedContainer> {
-    let mut container = ObservedContainer {
-        ipv6: netns::has_ipv6(),
-        loopback: rtnl.link(LOOPBACK)?.is_some_and(|link| link.up),
-        ..ObservedContainer::default()
-    };
-    let routes = rtnl.routes(RouteFilter::Owned)?.into_iter();
-    let (unreachable, through): (Vec<_>, Vec<_>) = routes.partition(|route| route.unreachable);
-    container.unreachable = unreachable.into_iter().map(|route| route.destination).collect();
-    let link = rtnl.link(&interface.ifname)?;
+    members: &ContainerMembers<'a>,
+) -> io::Result<BTreeMap<&'a str, ObservedContainer>> {
+    let mut rtnl = Rtnl::open()?;
+    let ipv6 = netns::has_ipv6();
+    let loopback = rtnl.link(LOOPBACK)?.is_some_and(|link| link.up);
+    let routes = rtnl.routes(RouteFilter::Owned)?;
+    let mut links = Vec::new();
+    for member in members.values() {
+        links.push(rtnl.link(&member.interface.ifname)?);
+    }
     // Before the readers, so that an address is not restored if one of them has taken it.
     let addresses = rtnl.addresses()?;
-    container.bypasses_kernel =
-        PacketReaders::find(rtnl)?.bypass_kernel(link.as_ref().map(|link| link.index));
-    let Some(link) = link else { return Ok(container) };
-    container.interface = wireguard.observe(member, &link)?;
-    let Some(observed) = &mut container.interface else { return Ok(container) };
-    let addresses = addresses.into_iter().filter(|(index, _)| *index == link.index);
-    observed.addresses = addresses.map(|(_, address)| address).collect();
-    container.routes = through
-        .into_iter()
-        .filter(|route| route.index == Some(link.index))
-        .filter_map(|route| Some((route.destination, route.source?)))
-        .collect();
-    Ok(container)
+    let readers = PacketReaders::find(&mut rtnl)?;
+
+    let unreachable = routes.iter().filter(|route| route.unreachable);
+    let unreachable = BTreeSet::from_iter(unreachable.map(|route| route.destination));
+    let mut observed = BTreeMap::new();
+    for ((id, member), link) in members.iter().zip(links) {
+        let mut container = ObservedContainer {
+            ipv6,
+            loopback,
+            bypasses_kernel: readers.bypass_kernel(link.as_ref().map(|link| link.index)),
+            unreachable: &unreachable - &member.other_prefixes,
+            ..ObservedContainer::default()
+        };
+
+        if let Some(link) = link
+            && let Some(mut interface) = wireguard.observe(id, &link)?
+        {
+            let own = addresses.iter().filter(|(index, _)| *index == link.index);
+            interface.addresses = own.map(|(_, address)| *address).collect();
+            container.interface = Some(interface);
+
+            let through = routes.iter().filter(|route| !route.unreachable && route.index == Some(link.index));
+            container.routes = through.filter_map(|route| Some((route.destination, route.source?))).collect();
+        }
+        observed.insert(*id, container);
+    }
+    Ok(observed)
 }
 
 /// Reads what a caller needs to know before it attaches a container. Runs in the container's namespace.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use super::container::{self, ContainerMembers};
 use super::link::{BRIDGE, ETHERNET, LOOPBACK, VXLAN};
 use super::socket::Rtnl;
 use super::{Host, binding_name, fabric_name};
@@ -17,7 +18,7 @@ use crate::model::observed::{
     Bridge, Ethernet, Observed, ObservedBinding, ObservedContainer, ObservedFabric, ObservedMember,
     ObservedNetwork, Vxlan,
 };
-use crate::model::state::{Mac, OwnedMember, OwnedObjects, Vtep};
+use crate::model::state::{Mac, NetnsRef, OwnedMember, OwnedObjects, Vtep};
 
 impl Host {
     pub(super) fn observe(&self, owned: &OwnedObjects) -> Result<Observed, Error> {
@@ -50,35 +51,48 @@ impl Host {
         &self,
         members: &BTreeMap<String, OwnedMember>,
     ) -> Result<BTreeMap<String, Option<ObservedContainer>>, Error> {
-        let mut observed = BTreeMap::new();
+        let mut containers = BTreeMap::<&NetnsRef, ContainerMembers<'_>>::new();
         for (id, member) in members {
-            observed.insert(id.clone(), self.observe_container(id, member)?);
+            containers.entry(&member.interface.netns).or_default().insert(id, member);
+        }
+
+        let mut observed = BTreeMap::new();
+        for (netns, members) in containers {
+            let mut found = self.observe_container(netns, &members)?;
+            for id in members.into_keys() {
+                observed.insert(id.to_owned(), found.remove(id));
+            }
         }
         Ok(observed)
     }
 
-    /// Also starts to watch the container's addresses, before any op can give the member a peer.
-    fn observe_container(&self, id: &str, member: &OwnedMember) -> Result<Option<ObservedContainer>, Error> {
-        let is_in_container = member.interface.netns.cookie != self.cookie;
+    /// Also starts to watch the container's addresses, before any op can give a member a peer.
+    fn observe_container<'a>(
+        &self,
+        netns: &NetnsRef,
+        members: &ContainerMembers<'a>,
+    ) -> Result<BTreeMap<&'a str, ObservedContainer>, Error> {
+        let is_in_container = netns.cookie != self.cookie;
         let watch = self.bypass_watch.get().filter(|_| is_in_container);
         if let Some(watch) = watch {
-            watch.add(id, &member.interface, &self.underlay);
+            for (id, member) in members {
+                watch.add(id, &member.interface, &self.underlay);
+            }
         }
 
-        let tools = (&self.wireguard, &self.tables);
-        let mut container = super::container::observe(tools, id, &member.interface, &member.other_prefixes)?;
-        if let Some(container) = &mut container {
+        let mut observed = container::observe((&self.wireguard, &self.tables), netns, members)?;
+        for (id, container) in &mut observed {
             // The host's own programs do not concern an interface that waits there for its runtime.
             container.bypasses_kernel &= is_in_container;
-        }
 
-        if let Some(watch) = watch
-            && let Some(interface) = container.as_ref().and_then(|container| container.interface.as_ref())
-            && !interface.addresses.iter().any(|address| address.addr().is_ipv4())
-        {
-            watch.suspect(id);
+            if let Some(watch) = watch
+                && let Some(interface) = &container.interface
+                && !interface.addresses.iter().any(|address| address.addr().is_ipv4())
+            {
+                watch.suspect(id);
+            }
         }
-        Ok(container)
+        Ok(observed)
     }
 
     fn observe_fabric(&self, network: &str) -> Result<Option<ObservedFabric>, Error> {

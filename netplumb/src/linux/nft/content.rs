@@ -66,19 +66,42 @@ pub(super) struct FoundChain {
     pub(super) rules: Vec<Vec<u8>>,
 }
 
-impl FoundTable {
-    /// Reads a table, with the elements of these sets.
-    pub(super) fn read(socket: &NftSocket, name: &str, sets: &[&'static str]) -> io::Result<FoundTable> {
-        let Some(flags) = table_flags(socket)?.remove(name) else { return Ok(FoundTable::default()) };
-        let is_dormant = flags.contains(TableFlags::Dormant);
-        let mut table = FoundTable { exists: true, is_dormant, ..FoundTable::default() };
-        for attributes in socket.dump_raw(NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }))? {
-            if text(&attributes, TABLE_NAME) == name {
-                table
-                    .chains
-                    .insert(text(&attributes, CHAIN_NAME), FoundChain { attributes, rules: Vec::new() });
-            }
+/// The tables of a namespace with their chains. The kernel lists only all of them, so this is read once for many tables.
+pub(super) struct TableListing {
+    flags: BTreeMap<String, TableFlags>,
+    /// By table, and without their rules.
+    chains: BTreeMap<String, BTreeMap<String, FoundChain>>,
+}
+
+impl TableListing {
+    pub(super) fn read(socket: &NftSocket) -> io::Result<TableListing> {
+        let mut listing = TableListing { flags: table_flags(socket)?, chains: BTreeMap::new() };
+        if listing.flags.is_empty() {
+            return Ok(listing);
         }
+
+        for attributes in socket.dump_raw(NfTablesMessage::GetChain(ChainMessage { attributes: vec![] }))? {
+            let chains = listing.chains.entry(text(&attributes, TABLE_NAME)).or_default();
+            chains.insert(text(&attributes, CHAIN_NAME), FoundChain { attributes, rules: Vec::new() });
+        }
+        Ok(listing)
+    }
+
+    /// Reads the rules of a table, and the elements of these sets.
+    pub(super) fn table(
+        &self,
+        socket: &NftSocket,
+        name: &str,
+        sets: &[&'static str],
+    ) -> io::Result<FoundTable> {
+        let Some(flags) = self.flags.get(name) else { return Ok(FoundTable::default()) };
+        let mut table = FoundTable {
+            exists: true,
+            is_dormant: flags.contains(TableFlags::Dormant),
+            chains: self.chains.get(name).cloned().unwrap_or_default(),
+            elements: BTreeMap::new(),
+        };
+
         let of_table = RuleMessage { attributes: vec![RuleAttribute::Table(name.to_owned())] };
         for rule in socket.dump_raw(NfTablesMessage::GetRule(of_table))? {
             if let Some(chain) = table.chains.get_mut(&text(&rule, RULE_CHAIN)) {
@@ -91,6 +114,24 @@ impl FoundTable {
                 .extend(elements(socket, name, set)?.into_iter().map(|(key, data)| ((*set, key), data)));
         }
         Ok(table)
+    }
+}
+
+impl FoundTable {
+    /// Reads a table, with the elements of these sets.
+    pub(super) fn read(socket: &NftSocket, name: &str, sets: &[&'static str]) -> io::Result<FoundTable> {
+        TableListing::read(socket)?.table(socket, name, sets)
+    }
+
+    /// The table with only these of its chains.
+    pub(super) fn with_chains(&self, names: &[&str]) -> FoundTable {
+        let chains = names.iter().filter_map(|name| self.chains.get_key_value(*name));
+        FoundTable {
+            exists: self.exists,
+            is_dormant: self.is_dormant,
+            chains: chains.map(|(name, chain)| (name.clone(), chain.clone())).collect(),
+            elements: self.elements.clone(),
+        }
     }
 
     /// Whether the table has this chain, with exactly its rules.

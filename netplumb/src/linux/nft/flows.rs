@@ -15,7 +15,7 @@ use netlink_packet_netfilter::nftables::{
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use netlink_sys::Socket;
 
-use super::content::{FoundTable, NamedChain, TableContent};
+use super::content::{FoundTable, NamedChain, TableContent, TableListing};
 use super::rule::{
     DESTINATION_PORT, DESTINATION4, DESTINATION6, NETWORK_HEADER, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6,
     Rule, SOURCE_PORT, SOURCE4, SOURCE6, TRANSPORT_HEADER, and, base_chain, compare, expression, load,
@@ -116,8 +116,13 @@ pub(crate) fn install(member: &str, ifname: &str) -> Result<(), NftError> {
     written.map_err(|error| nft_error("install flow counters", error))
 }
 
-pub(super) fn are_intact(socket: &NftSocket, member: &str, ifname: &str) -> io::Result<bool> {
-    let found = FoundTable::read(socket, &format!("{FLOWS}{member}"), &[])?;
+pub(super) fn are_intact(
+    socket: &NftSocket,
+    listing: &TableListing,
+    member: &str,
+    ifname: &str,
+) -> io::Result<bool> {
+    let found = listing.table(socket, &format!("{FLOWS}{member}"), &[])?;
     Ok(found.exists && content(member, ifname).is_intact(&found))
 }
 

@@ -19,7 +19,7 @@ use netlink_packet_netfilter::nftables::NfTablesMessage;
 use parking_lot::Mutex;
 
 use self::change::TableChange;
-use super::content::{FoundTable, NamedChain, TableContent};
+use super::content::{FoundTable, NamedChain, TableContent, TableListing};
 use super::messages::{Element, discard_table};
 use super::socket::foreign::ForeignChanges;
 use super::socket::{BatchEnd, NftSocket};
@@ -114,7 +114,6 @@ pub(crate) struct MemberTables {
 }
 
 /// What a container has of a member's tables.
-#[derive(Default)]
 pub(crate) struct FoundTables {
     pub(crate) guard: Option<GuardRules>,
     pub(crate) has_flows: bool,
@@ -170,21 +169,34 @@ impl MemberTables {
         self.filters.lock().by_member.remove(member);
     }
 
-    /// Checks the content of all of a member's tables.
-    pub(crate) fn observe(&self, member: &str, ifname: &str) -> Result<FoundTables, NftError> {
+    /// Checks the content of all tables of the members in one container. `ifnames` has their interfaces, by member.
+    pub(crate) fn observe<'a>(
+        &self,
+        ifnames: &BTreeMap<&'a str, &str>,
+    ) -> Result<BTreeMap<&'a str, FoundTables>, NftError> {
         let found = self.with_socket(|socket| {
             let changes = socket.foreign_changes()?;
-            self.checked.lock().insert(member.to_owned(), changes);
-            Ok(FoundTables {
-                guard: intact_guard(&FoundTable::read(socket, TABLE, &[])?, member),
-                has_flows: flows::are_intact(socket, member, ifname)?,
-                balancer: observe(&self.balancers, socket, member, ifname)?,
-                filter: observe(&self.filters, socket, member, ifname)?,
-            })
+            for member in ifnames.keys() {
+                self.checked.lock().insert((*member).to_owned(), changes.clone());
+            }
+            let listing = TableListing::read(socket)?;
+            let guards = listing.table(socket, TABLE, &[])?;
+
+            let mut found = BTreeMap::new();
+            for (member, ifname) in ifnames {
+                let tables = FoundTables {
+                    guard: intact_guard(&guards, member),
+                    has_flows: flows::are_intact(socket, &listing, member, ifname)?,
+                    balancer: observe(&self.balancers, socket, &listing, member, ifname)?,
+                    filter: observe(&self.filters, socket, &listing, member, ifname)?,
+                };
+                found.insert(*member, tables);
+            }
+            Ok(found)
         });
         match found.map_err(|error| nft_error(READ, error)) {
             // A kernel without nf_tables has no rules.
-            Err(NftError::Unsupported(_)) => Ok(FoundTables::default()),
+            Err(NftError::Unsupported(_)) => Ok(BTreeMap::new()),
             found => found,
         }
     }
@@ -256,11 +268,13 @@ fn remove<T: Layout>(contents: &Mutex<Contents<T>>, socket: &mut NftSocket, memb
 fn observe<T: Layout>(
     contents: &Mutex<Contents<T>>,
     socket: &mut NftSocket,
+    listing: &TableListing,
     member: &str,
     ifname: &str,
 ) -> io::Result<Option<Installed<T>>> {
-    let (table, mut contents) = (format!("{}{member}", T::PREFIX), contents.lock());
-    let found = FoundTable::read(socket, &table, T::SETS)?;
+    let table = format!("{}{member}", T::PREFIX);
+    let mut contents = contents.lock();
+    let found = listing.table(socket, &table, T::SETS)?;
     if !found.exists {
         contents.by_member.remove(member);
         return Ok(None);

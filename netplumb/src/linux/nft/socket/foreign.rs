@@ -20,6 +20,7 @@ use crate::linux::netns::cookie_of;
 static OWN: Mutex<BTreeMap<u64, Weak<Mutex<u32>>>> = Mutex::new(BTreeMap::new());
 
 /// The number of transactions by other programs. Two values are equal if there was none in between.
+#[derive(Clone)]
 pub(crate) struct ForeignChanges {
     own: Arc<Mutex<u32>>,
     count: u32,
