@@ -1,15 +1,19 @@
 //! Network namespaces: entering and identifying them, and mounting the agent's own so that they persist.
 
+mod procfs;
+
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::OFlags;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
+use self::procfs::open_sysctl;
 use crate::error::Error;
 use crate::limits;
 use crate::model::state::NetnsRef;
@@ -235,7 +239,7 @@ fn is_namespace(file: impl AsFd) -> bool {
 
 /// Whether all [`SYSCTLS`] are set in the calling thread's namespace.
 pub(crate) fn has_sysctls() -> bool {
-    SYSCTLS.iter().all(|(name, value)| match fs::read_to_string(sysctl(name)) {
+    SYSCTLS.iter().all(|(name, value)| match sysctl_text(name) {
         Ok(found) => found.trim_end() == *value,
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     })
@@ -248,7 +252,7 @@ pub(crate) fn set_sysctls() -> io::Result<()> {
 
 /// Writes a sysctl in the calling thread's namespace, if it exists.
 pub(crate) fn write_sysctl(name: &str, value: &str) -> io::Result<()> {
-    match fs::write(sysctl(name), value) {
+    match open_sysctl(name, OFlags::WRONLY).and_then(|mut file| file.write_all(value.as_bytes())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
@@ -256,7 +260,7 @@ pub(crate) fn write_sysctl(name: &str, value: &str) -> io::Result<()> {
 
 /// Reads a sysctl in the calling thread's namespace. Empty if it does not exist.
 pub(crate) fn read_sysctl(name: &str) -> io::Result<String> {
-    match fs::read_to_string(sysctl(name)) {
+    match sysctl_text(name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         result => result.map(|text| text.trim().to_owned()),
     }
@@ -264,7 +268,7 @@ pub(crate) fn read_sysctl(name: &str) -> io::Result<String> {
 
 /// Whether IPv6 is available in the calling thread's namespace.
 pub(crate) fn has_ipv6() -> bool {
-    sysctl("ipv6/conf/all/disable_ipv6").exists()
+    open_sysctl("ipv6/conf/all/disable_ipv6", OFlags::PATH).is_ok()
 }
 
 /// Whether IPv6 is available in the calling thread's namespace, and its owner has not disabled it.
@@ -278,8 +282,8 @@ pub fn tracked_connections() -> Option<(u64, u64)> {
     read("count").zip(read("max").filter(|limit| *limit > 0))
 }
 
-fn sysctl(name: &str) -> PathBuf {
-    Path::new("/proc/sys/net").join(name)
+fn sysctl_text(name: &str) -> io::Result<String> {
+    io::read_to_string(open_sysctl(name, OFlags::RDONLY)?)
 }
 
 /// The agent's own namespaces, mounted in one directory.
