@@ -65,6 +65,7 @@ struct MemoryHost {
     fault: Option<Fault>,
     surroundings: Option<Arc<dyn Surroundings>>,
     applied: usize,
+    visits: Visits,
     lacks_socket_support: bool,
 }
 
@@ -79,6 +80,19 @@ struct RunningContainer {
     pid: Option<u32>,
     container: Container,
     sockets: ContainerSockets,
+}
+
+/// How many namespaces a real kernel would have read, or looked up for its watch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Visits {
+    /// Readings of networks' own namespaces.
+    pub networks: usize,
+    /// Readings of binding namespaces.
+    pub bindings: usize,
+    /// Readings of containers.
+    pub containers: usize,
+    /// Locations given to [`Kernel::watch`].
+    pub watched: usize,
 }
 
 /// The sockets of a container. A new container has none.
@@ -220,6 +234,11 @@ impl MemoryKernel {
         self.host().applied
     }
 
+    /// The visits since the last call.
+    pub fn take_visits(&self) -> Visits {
+        std::mem::take(&mut self.host().visits)
+    }
+
     fn check_socket_support(&self, what: &str) -> Result<(), Error> {
         if self.host().lacks_socket_support {
             return Err(Error::NotPermitted { what: what.to_owned() });
@@ -309,9 +328,13 @@ impl Kernel for MemoryKernel {
     }
 
     async fn observe(&self, owned: &OwnedObjects) -> Result<Observed, Error> {
-        let host = self.host();
+        let mut host = self.host();
         let mut observed = Observed::default();
         for (name, owned_members) in &owned.networks {
+            host.visits.networks += 1;
+            host.visits.bindings += owned_members.len();
+            host.visit_containers(owned_members);
+
             let network = host.state.networks.get(name);
             let mut observed_network = ObservedNetwork {
                 fabric: network.and_then(|network| network.fabric.clone()),
@@ -329,21 +352,19 @@ impl Kernel for MemoryKernel {
         &self,
         owned_members: &BTreeMap<String, OwnedMember>,
     ) -> Result<BTreeMap<String, ObservedMember>, Error> {
-        let host = self.host();
-        let members = owned_members.iter().map(|(id, owned_member)| {
-            let of = host.state.networks.iter().find(|(_, network)| network.members.contains_key(id));
-            let observed_member = host.member(of.map_or("", |(name, _)| name), id, &owned_member.interface);
-            (id.clone(), observed_member)
-        });
-        Ok(members.collect())
+        let mut host = self.host();
+        host.visits.bindings += owned_members.len();
+        host.visit_containers(owned_members);
+        Ok(host.members(owned_members))
     }
 
     async fn observe_containers(
         &self,
         members: &BTreeMap<String, OwnedMember>,
     ) -> Result<BTreeMap<String, Option<ObservedContainer>>, Error> {
-        let members = self.observe_members(members).await?;
-        Ok(members.into_iter().map(|(id, member)| (id, member.container)).collect())
+        let mut host = self.host();
+        host.visit_containers(members);
+        Ok(host.members(members).into_iter().map(|(id, member)| (id, member.container)).collect())
     }
 
     async fn touched_tables(&self, members: &BTreeMap<String, OwnedMember>) -> BTreeSet<String> {
@@ -388,7 +409,9 @@ impl Kernel for MemoryKernel {
         Ok(())
     }
 
-    async fn watch(&self, _: &OwnedObjects, _: BTreeSet<Location>) {}
+    async fn watch(&self, _: &OwnedObjects, locations: BTreeSet<Location>) {
+        self.host().visits.watched += locations.len();
+    }
 
     /// Never returns: [`MemoryKernel::edit`] sends no notification, so that audits have something to find.
     async fn changed(&self) -> BTreeSet<Location> {
@@ -500,6 +523,21 @@ impl MemoryHost {
             true => Ok(&running.container),
             false => Err(Error::NetnsRecycled(netns.path.clone())),
         }
+    }
+
+    fn visit_containers(&mut self, members: &BTreeMap<String, OwnedMember>) {
+        let containers = BTreeSet::from_iter(members.values().map(|member| &member.interface.netns));
+        self.visits.containers += containers.len();
+    }
+
+    /// The state of members of any network.
+    fn members(&self, owned: &BTreeMap<String, OwnedMember>) -> BTreeMap<String, ObservedMember> {
+        let mut members = BTreeMap::new();
+        for (id, member) in owned {
+            let of = self.state.networks.iter().find(|(_, network)| network.members.contains_key(id));
+            members.insert(id.clone(), self.member(of.map_or("", |(name, _)| name), id, &member.interface));
+        }
+        members
     }
 
     /// The member's state. Its container objects exist only while the container is running.

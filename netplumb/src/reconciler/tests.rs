@@ -1,3 +1,6 @@
+mod cost;
+mod from_scratch;
+
 use proptest::prelude::*;
 
 use super::*;

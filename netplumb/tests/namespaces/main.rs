@@ -12,6 +12,7 @@ mod needs;
 mod patience;
 #[path = "../../../tests/src/rights.rs"]
 mod rights;
+mod router;
 mod threads;
 mod unmounted;
 mod wireguard;
