@@ -118,6 +118,25 @@ fn a_killed_engine_is_replaced_without_packet_loss() {
 }
 
 #[test]
+fn peers_that_were_removed_together_stay_removed_in_the_next_engine() {
+    let dir = EngineDir::new();
+    let agent = dir.agent();
+    let (a, b) = pair(&agent);
+    let counts = || ["m1", "m2"].map(|id| agent.observe(id).unwrap().unwrap().peers.len());
+    assert_eq!(counts(), [1, 1]);
+
+    // As many requests as a batch can have. Their replies must not block the engine.
+    let [of_a, of_b, stranger] = [b.key(), a.key(), PublicKey([9; 32])].map(|key| [key].into());
+    let mut removals = vec![("m1", &stranger); 254];
+    removals.extend([("m1", &of_a), ("m2", &of_b)]);
+    agent.remove_peers_batch(&removals).unwrap();
+    assert_eq!((counts(), agent.status().replaced), ([0, 0], 0));
+
+    dir.kill_engine();
+    assert_eq!((counts(), agent.status().replaced), ([0, 0], 1));
+}
+
+#[test]
 fn peers_of_several_interfaces_can_be_set_in_one_request() {
     let dir = EngineDir::new();
     let agent = dir.agent();

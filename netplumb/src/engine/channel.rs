@@ -39,8 +39,7 @@ impl Channel {
     /// Sends a frame. The receiver gets copies of the descriptors.
     pub(super) fn send(&self, frame: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let payload = postcard::to_allocvec(frame).map_err(io::Error::other)?;
-        let length = u32::try_from(payload.len()).ok().filter(|length| *length <= FRAME_BYTES_MAX);
-        let length = length.ok_or_else(|| invalid_data("frame too long"))?.to_le_bytes();
+        let length = length_prefix(&payload)?;
         let mut room = [MaybeUninit::uninit(); ANCILLARY_BYTES];
         let mut ancillary = SendAncillaryBuffer::new(&mut room);
         let rights = SendAncillaryMessage::ScmRights(descriptors);
@@ -52,6 +51,17 @@ impl Channel {
         })?;
         self.send_bytes(&length[sent..])?;
         self.send_bytes(&payload)
+    }
+
+    /// Sends frames without descriptors, in one write.
+    pub(super) fn send_all(&self, frames: &[impl Serialize]) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        for frame in frames {
+            let payload = postcard::to_allocvec(frame).map_err(io::Error::other)?;
+            bytes.extend(length_prefix(&payload)?);
+            bytes.extend(payload);
+        }
+        self.send_bytes(&bytes)
     }
 
     /// Receives a frame with its descriptors. Fails with [`io::ErrorKind::UnexpectedEof`] when the other side
@@ -148,6 +158,11 @@ impl AsFd for Channel {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
+}
+
+fn length_prefix(payload: &[u8]) -> io::Result<[u8; LENGTH_BYTES]> {
+    let length = u32::try_from(payload.len()).ok().filter(|length| *length <= FRAME_BYTES_MAX);
+    Ok(length.ok_or_else(|| invalid_data("frame too long"))?.to_le_bytes())
 }
 
 fn retry_interrupted<T>(mut call: impl FnMut() -> Result<T, Errno>) -> io::Result<T> {

@@ -192,6 +192,25 @@ impl EngineClient {
         Ok(())
     }
 
+    /// As [`EngineClient::remove_peers`], for several interfaces, without waiting for the engine in between. The requests
+    /// must fit into the socket's buffer, as those for some hundred peers do.
+    pub fn remove_peers_batch(&self, interfaces: &[(&str, &BTreeSet<PublicKey>)]) -> Result<(), EngineError> {
+        let mut requests = Vec::new();
+        for (id, peers) in interfaces {
+            requests
+                .push(Request::RemovePeers { id: (*id).to_owned(), peers: peers.iter().copied().collect() });
+        }
+
+        let mut state = self.shared.wait_for_engine();
+        state.with_connection(|connection| connection.execute_all(&requests))?;
+        for (id, peers) in interfaces {
+            if let Some(record) = state.inventory.interfaces.get_mut(*id) {
+                record.peers.remove_all(peers);
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the interface's private key. See [`super::Engine::set_key`].
     ///
     /// # Errors
@@ -542,10 +561,17 @@ fn wait(stop: &OwnedFd, socket: Option<BorrowedFd<'_>>, time: Option<Duration>) 
 
 impl ClientState {
     fn ask(&mut self, request: &Request, descriptors: &[BorrowedFd<'_>]) -> Result<Reply, EngineError> {
+        self.with_connection(|connection| connection.request(request, descriptors))
+    }
+
+    fn with_connection<T>(
+        &mut self,
+        exchange: impl FnOnce(&mut Connection) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         let Some(connection) = &mut self.connection else {
             return Err(EngineError::Unreachable(io::ErrorKind::TimedOut.into()));
         };
-        let reply = connection.request(request, descriptors);
+        let reply = exchange(connection);
         if matches!(reply, Err(EngineError::Unreachable(_))) {
             // Disconnect, so that a late reply is not mistaken for the reply to the next request.
             self.disconnect();

@@ -59,14 +59,16 @@ pub(crate) fn diff_networks<'a>(networks: impl IntoIterator<Item = NetworkInput<
         }
     }
 
-    let PlanStages { removals, additions, neighbours, peers } = plan;
-    Plan { ops: [removals, additions, neighbours, peers].into_iter().flatten().collect() }
+    let PlanStages { removals, former_peers, additions, neighbours, peers } = plan;
+    Plan { ops: [removals, former_peers, additions, neighbours, peers].into_iter().flatten().collect() }
 }
 
 /// The ops of all networks by stage.
 #[derive(Default)]
 struct PlanStages {
     removals: Vec<Op>,
+    /// These removals are applied in batches.
+    former_peers: Vec<Op>,
     additions: Vec<Op>,
     /// Neighbours and peers come last, when all interfaces exist, and are applied in batches.
     neighbours: Vec<Op>,
@@ -452,12 +454,12 @@ impl MemberDiff<'_, '_> {
 
     fn remove_from_container(&mut self, change: ContainerChange) {
         let (network, member) = (self.diff.network.to_owned(), self.id.to_owned());
-        self.diff.stages.removals.push(Op::Container {
-            network,
-            member,
-            interface: self.interface.clone(),
-            change,
-        });
+        let stages = &mut self.diff.stages;
+        let stage = match change {
+            ContainerChange::RemovePeers(_) => &mut stages.former_peers,
+            _ => &mut stages.removals,
+        };
+        stage.push(Op::Container { network, member, interface: self.interface.clone(), change });
     }
 
     fn add_to_container(&mut self, change: ContainerChange) {

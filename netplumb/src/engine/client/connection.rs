@@ -61,6 +61,19 @@ impl Connection {
         }
     }
 
+    /// Sends all requests at once, and then reads their replies. Returns the first error.
+    pub(super) fn execute_all(&mut self, requests: &[Request]) -> Result<(), EngineError> {
+        self.channel.send_all(requests).map_err(EngineError::Unreachable)?;
+
+        let mut result = Ok(());
+        for _ in requests {
+            if let (Reply::Failed(error), _) = self.channel.receive().map_err(EngineError::Unreachable)? {
+                result = result.and(Err(error.into()));
+            }
+        }
+        result
+    }
+
     /// Sends a request without waiting for its reply.
     pub(super) fn send(&self, request: &Request) -> io::Result<()> {
         self.channel.send(request, &[])

@@ -9,7 +9,7 @@ use netlink_packet_route::link::LinkAttribute;
 
 use super::link::{ETHERNET, LOOPBACK, VXLAN, check_ifname};
 use super::socket::Rtnl;
-use super::wireguard::PeerUpdate;
+use super::wireguard::{PeerRemoval, PeerUpdate};
 use super::{Host, binding_name, container, fabric_name};
 use crate::error::Error;
 use crate::linux::{netns, tap};
@@ -22,7 +22,7 @@ const PARALLEL_MIN: usize = 4;
 
 impl Host {
     /// Applies ops in order until an essential one fails. Successive changes in one container enter its namespace only
-    /// once, and successive peer updates are sent to the engine together. Successive balancers belong to different members,
+    /// once, and successive updates or removals of peers are sent to the engine together. Successive balancers belong to different members,
     /// and change in parallel: nf_tables has a lock for each namespace.
     pub(super) fn apply_all(&self, ops: &[Op]) -> Vec<Result<(), Error>> {
         let mut results = Vec::with_capacity(ops.len());
@@ -47,6 +47,9 @@ impl Host {
             } else if peer_update(op).is_some() {
                 let updates: Vec<PeerUpdate> = rest.iter().map_while(peer_update).collect();
                 results.append(&mut self.wireguard.set_peers(&updates));
+            } else if peer_removal(op).is_some() {
+                let removals: Vec<PeerRemoval> = rest.iter().map_while(peer_removal).collect();
+                results.append(&mut self.wireguard.remove_peers_of_all(&removals));
             } else {
                 results.push(self.apply(op));
             }
@@ -294,6 +297,16 @@ fn peer_update(op: &Op) -> Option<PeerUpdate<'_>> {
     match op {
         Op::Container { member, interface, change: ContainerChange::Peers(peers), .. } => {
             Some(PeerUpdate { member, interface, peers })
+        }
+        _ => None,
+    }
+}
+
+/// The op as a removal of former peers, if it is one.
+fn peer_removal(op: &Op) -> Option<PeerRemoval<'_>> {
+    match op {
+        Op::Container { member, interface, change: ContainerChange::RemovePeers(peers), .. } => {
+            Some(PeerRemoval { member, interface, peers })
         }
         _ => None,
     }

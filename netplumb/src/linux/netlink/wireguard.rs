@@ -53,6 +53,13 @@ pub(crate) struct PeerUpdate<'a> {
     pub(crate) peers: &'a BTreeMap<PublicKey, Peer>,
 }
 
+/// Peers to remove from a member's interface.
+pub(crate) struct PeerRemoval<'a> {
+    pub(crate) member: &'a str,
+    pub(crate) interface: &'a InterfaceRef,
+    pub(crate) peers: &'a BTreeSet<PublicKey>,
+}
+
 /// Traffic with one peer.
 pub(crate) struct PeerTraffic {
     pub(crate) peer: PublicKey,
@@ -240,6 +247,23 @@ impl Wireguard {
             Wireguard::Kernel => kernel::remove_peers(member, interface, peers),
             Wireguard::Userspace(engine) => Ok(engine.remove_peers(member, peers.iter().copied().collect())?),
         }
+    }
+
+    /// Removes peers of several members.
+    pub(crate) fn remove_peers_of_all(&self, removals: &[PeerRemoval<'_>]) -> Vec<Result<(), Error>> {
+        if let Wireguard::Userspace(engine) = self
+            && userspace::remove_peers_together(engine, removals)
+        {
+            return removals.iter().map(|_| Ok(())).collect();
+        }
+
+        let mut results = Vec::new();
+        for PeerRemoval { member, interface, peers } in removals {
+            results.push(
+                check_ifname(&interface.ifname).and_then(|()| self.remove_peers(member, interface, peers)),
+            );
+        }
+        results
     }
 
     /// Reads the member's interface, whose link is `seen`, without its addresses. None if it is not ours.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use netlink_packet_route::link::LinkAttribute;
 
-use super::{PeerTraffic, PeerUpdate, WireguardStatus, interface_group, refused};
+use super::{PeerRemoval, PeerTraffic, PeerUpdate, WireguardStatus, interface_group, refused};
 use crate::engine::{
     EngineClient, Framing, Interface, PeerConfig, SEGMENTS_MAX, netns_of, open_tun, open_udp,
 };
@@ -97,6 +97,17 @@ pub(super) fn set_peers(engine: &EngineClient, updates: &[PeerUpdate<'_>]) -> Ve
         results.extend(engine.set_peers_batch(batch.collect()).into_iter().map(|set| Ok(set?)));
     }
     results
+}
+
+/// Returns whether all were removed. Otherwise each member needs a request of its own, and gets its own result.
+pub(super) fn remove_peers_together(engine: &EngineClient, removals: &[PeerRemoval<'_>]) -> bool {
+    let peers: usize = removals.iter().map(|removal| removal.peers.len()).sum();
+    if peers > PEERS_AT_ONCE {
+        return false;
+    }
+
+    let interfaces = Vec::from_iter(removals.iter().map(|removal| (removal.member, removal.peers)));
+    engine.remove_peers_batch(&interfaces).is_ok()
 }
 
 /// Gives peers new keys.
