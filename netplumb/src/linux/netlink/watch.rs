@@ -5,14 +5,11 @@
 //! namespace to observe again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use netlink_packet_core::NetlinkMessage;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -28,14 +25,13 @@ use crate::kernel::Location;
 use crate::linux::dump::{HEADER_BYTES, kind, messages};
 use crate::linux::netns;
 
-/// The multicast groups to subscribe to: links, FDB entries, addresses, routes and namespace ids (linux/rtnetlink.h).
+/// The multicast groups to subscribe to: links, FDB entries, addresses and routes (linux/rtnetlink.h).
 const GROUPS: u32 = (libc::RTMGRP_LINK
     | libc::RTMGRP_NEIGH
     | libc::RTMGRP_IPV4_IFADDR
     | libc::RTMGRP_IPV4_ROUTE
     | libc::RTMGRP_IPV6_IFADDR
-    | libc::RTMGRP_IPV6_ROUTE) as u32
-    | 1 << (libc::RTNLGRP_NSID - 1);
+    | libc::RTMGRP_IPV6_ROUTE) as u32;
 /// Size of the receive buffer, enough for a burst of messages. If it overflows, all namespaces count as changed.
 const BUFFER_BYTES: usize = 4 << 20;
 
@@ -49,37 +45,27 @@ pub(crate) struct NamespaceWatch {
     underlay: Notify,
 }
 
-/// Several locations may be the same namespace.
+/// Several locations may be the same namespace. The kernel reuses the id of one that has ended, so until its location is
+/// looked up again or removed, another namespace may cause needless reports for it.
 #[derive(Default)]
 struct WatchedNamespaces {
-    by_location: BTreeMap<Location, WatchedNetns>,
+    by_location: BTreeMap<Location, i32>,
     by_nsid: BTreeMap<i32, BTreeSet<Location>>,
 }
 
-struct WatchedNetns {
-    inode: u64,
-    nsid: i32,
-}
-
 impl WatchedNamespaces {
-    fn insert(&mut self, location: Location, netns: WatchedNetns) {
+    fn insert(&mut self, location: Location, nsid: i32) {
         self.remove(&location);
-        self.by_nsid.entry(netns.nsid).or_default().insert(location.clone());
-        self.by_location.insert(location, netns);
+        self.by_nsid.entry(nsid).or_default().insert(location.clone());
+        self.by_location.insert(location, nsid);
     }
 
     fn remove(&mut self, location: &Location) {
-        let Some(netns) = self.by_location.remove(location) else { return };
-        let Some(locations) = self.by_nsid.get_mut(&netns.nsid) else { return };
+        let Some(nsid) = self.by_location.remove(location) else { return };
+        let Some(locations) = self.by_nsid.get_mut(&nsid) else { return };
         locations.remove(location);
         if locations.is_empty() {
-            self.by_nsid.remove(&netns.nsid);
-        }
-    }
-
-    fn remove_netns(&mut self, nsid: i32) {
-        for location in self.by_nsid.remove(&nsid).unwrap_or_default() {
-            self.by_location.remove(&location);
+            self.by_nsid.remove(&nsid);
         }
     }
 }
@@ -98,16 +84,14 @@ impl NamespaceWatch {
         if self.socket.get().is_none() {
             return;
         }
-        let Ok(inode) = fs::metadata(path).map(|found| found.ino()) else { return };
-        let mut watched = self.watched.lock();
-        if watched.by_location.get(&location).is_some_and(|netns| netns.inode == inode) {
-            return;
-        }
 
         match netns_id(path, host) {
-            Ok(nsid) => watched.insert(location, WatchedNetns { inode, nsid }),
+            Ok(nsid) => self.watched.lock().insert(location, nsid),
             // The error is harmless: either the namespace was just removed, or the next audit will check it.
-            Err(error) => tracing::debug!(path = %path.display(), %error, "cannot watch a namespace"),
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "cannot watch a namespace");
+                self.remove(&location);
+            }
         }
     }
 
@@ -162,25 +146,9 @@ impl NamespaceWatch {
                 Some(nsid) if is_relevant(message) => {
                     locations.extend(self.watched.lock().by_nsid.get(&nsid).into_iter().flatten().cloned());
                 }
-                Some(_) => {}
-                None => {
-                    if is_link_address_or_route(message) {
-                        self.underlay.notify_one();
-                    }
-                    self.forget_closed_netns(message);
-                }
+                None if is_link_address_or_route(message) => self.underlay.notify_one(),
+                Some(_) | None => {}
             }
-        }
-    }
-
-    /// Stops watching a namespace that was removed, because the kernel may reuse its id.
-    fn forget_closed_netns(&self, message: &[u8]) {
-        let parsed = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).map(|m| m.payload);
-        if let Ok(netlink_packet_core::NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNsId(gone))) =
-            parsed
-            && let Some(gone) = id(&gone)
-        {
-            self.watched.lock().remove_netns(gone);
         }
     }
 }
