@@ -12,6 +12,7 @@ use tests::process::Background;
 use tests::programs::docker::{Docker, IMAGE};
 use tests::wait::timed;
 
+pub use self::scene::wait_for_cleanup;
 use self::scene::{ChangeCost, GrowthScene};
 use crate::report::{self, Row, Samples, Target, ms};
 use crate::tables::KINDS;

@@ -66,15 +66,50 @@ impl PlatformScene {
 
     /// Attaches a new container to a new network.
     pub fn start_project(&mut self, host: usize) -> io::Result<()> {
-        let project = self.next_project;
-        self.next_project += 1;
-
+        let project = self.new_project();
         let container = self.hosts[host].bare_container(&format!("c{project}"));
         attach(&self.hosts[host], &project_path(project), &container)?;
         if host == 0 {
             self.containers.insert(project, container);
         }
         Ok(())
+    }
+
+    /// The number of a project that has no network yet.
+    pub fn new_project(&mut self) -> usize {
+        self.next_project += 1;
+        self.next_project - 1
+    }
+
+    /// Creates a network whose subnet overlaps no other, so that a router can join them all. Returns its path.
+    pub fn create_routed_network(&self, number: usize) -> io::Result<String> {
+        let network = project_path(100_000 + number);
+        call(&self.hosts[0], "PUT", &network, &json!({ "subnet": format!("10.100.{number}.0/24") }))?;
+        Ok(network)
+    }
+
+    /// The first host loses its processes and namespaces, and keeps its disk.
+    pub fn cut_power(&self) {
+        let host = &self.hosts[0];
+        // An engine with hundreds of TUN devices takes over 10 s to exit.
+        host.kill_all_within(seconds(60));
+        for container in self.containers.values() {
+            container.destroy();
+        }
+        host.drop_namespaces();
+    }
+
+    /// Starts the first host's agent, and then its containers in turn. Returns how many of them were refused.
+    pub fn boot(&mut self) -> u32 {
+        let host = &self.hosts[0];
+        host.restart_agent();
+
+        let mut refused = 0;
+        for (project, container) in &mut self.containers {
+            *container = host.bare_container(container.name());
+            refused += u32::from(attach(host, &project_path(*project), container).is_err());
+        }
+        refused
     }
 
     pub fn pid(&self) -> i32 {
@@ -114,6 +149,10 @@ pub fn project_path(project: usize) -> String {
 pub fn attach(host: &Host, network_path: &str, container: &Container) -> io::Result<()> {
     let body = json!({ "app": stub_hosts::app(0), "netns": { "path": container.netns().path() } });
     call(host, "PUT", &format!("{network_path}/members/{}", container.name()), &body)
+}
+
+pub fn detach(host: &Host, network_path: &str, container: &Container) -> io::Result<()> {
+    call(host, "DELETE", &format!("{network_path}/members/{}", container.name()), &json!({}))
 }
 
 pub fn call(host: &Host, method: &str, path: &str, body: &Value) -> io::Result<()> {
