@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::View;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
 use netplumb::kernel::Kernel;
@@ -43,23 +44,21 @@ struct KnownAddresses {
 }
 
 impl KnownAddresses {
-    /// Those of this host's networks.
-    fn of(state: &AgentState) -> BTreeMap<NetworkId, KnownAddresses> {
-        let is_complete = state.gossiped.is_conclusive();
-        let none =
-            |entry: &Entry| (entry.network, KnownAddresses { is_complete, ..KnownAddresses::default() });
-        let mut all = BTreeMap::from_iter(state.journal.live().map(none));
-        let listed = state.view.hosts.values().flat_map(|host| &host.records.members);
+    fn of(state: &AgentState, network: NetworkId) -> KnownAddresses {
+        let listed = state.view.hosts.values().flat_map(|host| host.records.members_in(network));
         // A host that has lost its journal may recover its members.
-        let vanished = state.view.vanished_members.iter().map(|((_, network, _), of)| (network, &of.record));
-        for (network, record) in listed.map(|((network, _), record)| (network, record)).chain(vanished) {
-            match all.get_mut(network) {
-                Some(known) if record.state == MemberState::Released => known.released.insert(record.address),
-                Some(known) => known.held.insert(record.address),
-                None => false,
-            };
+        let vanished = state.view.vanished_members.iter().filter(|((_, of, _), _)| *of == network);
+
+        let mut known =
+            KnownAddresses { is_complete: state.gossiped.is_conclusive(), ..KnownAddresses::default() };
+        for record in listed.map(|(_, record)| record).chain(vanished.map(|(_, vanished)| &vanished.record)) {
+            if record.state == MemberState::Released {
+                known.released.insert(record.address);
+            } else {
+                known.held.insert(record.address);
+            }
         }
-        all
+        known
     }
 
     fn may_have_lost_any(&self, before: &KnownAddresses) -> bool {
@@ -81,6 +80,49 @@ impl KnownAddresses {
             && !self.held.contains(&address)
             && (self.is_complete || self.released.contains(&address))
             && !probation.is_some_and(|probation| probation.spares(entry.network, address))
+    }
+}
+
+/// The addresses of this host's networks, with the view that they were last taken from.
+#[derive(Default)]
+struct AddressBook {
+    view: Arc<View>,
+    is_complete: bool,
+    networks: BTreeMap<NetworkId, KnownAddresses>,
+}
+
+impl AddressBook {
+    /// Follows the view. Returns the networks that may have lost an address.
+    fn update(&mut self, state: &AgentState) -> BTreeSet<NetworkId> {
+        let old_view = std::mem::replace(&mut self.view, state.view.clone());
+        let was_complete = std::mem::replace(&mut self.is_complete, state.gossiped.is_conclusive());
+
+        let mut changed = BTreeSet::new();
+        for host in self.view.host_changes_since(&old_view) {
+            changed.extend(host.members().map(|change| change.key.0));
+        }
+        if self.view.vanished_members != old_view.vanished_members {
+            let vanished = self.view.vanished_members.keys().chain(old_view.vanished_members.keys());
+            changed.extend(vanished.map(|(_, network, _)| *network));
+        }
+        if self.is_complete != was_complete {
+            changed.extend(self.networks.keys());
+        }
+
+        let mut shrunk = BTreeSet::new();
+        for network in changed {
+            let before = self.networks.remove(&network);
+            if state.journal.live_in(network).next().is_none() {
+                continue;
+            }
+
+            let known = KnownAddresses::of(state, network);
+            if before.is_none_or(|before| known.may_have_lost_any(&before)) {
+                shrunk.insert(network);
+            }
+            self.networks.insert(network, known);
+        }
+        shrunk
     }
 }
 
@@ -109,38 +151,36 @@ async fn follow<K: Kernel>(
     // Like the member of a host that has lost its journal, an unknown one may still turn up.
     let claim_retention = handle.change(|local| local.settings.timings.claim_retention).await?;
     let mut probation = Some(Probation::until(Instant::now() + claim_retention));
-    let (mut tick, mut seen, mut before) = (interval(TICK), std::sync::Weak::new(), BTreeMap::new());
+    let mut tick = interval(TICK);
+    let mut book = AddressBook::default();
     let mut is_recovering = recovery.is_pending();
     loop {
         tick.tick().await;
         // Recovered members have missed the rounds so far.
         if is_recovering && !recovery.is_pending() {
             is_recovering = false;
-            before.clear();
+            book = AddressBook::default();
         }
 
         // So have the connections that the probation has spared.
         if probation.take_if(|probation| probation.ends_at <= Instant::now()).is_some() {
-            seen = std::sync::Weak::new();
-            before.clear();
+            book = AddressBook::default();
         }
 
-        let view = Arc::downgrade(&handle.state.borrow().view);
-        if std::mem::replace(&mut seen, view).ptr_eq(&seen) {
+        if Arc::ptr_eq(&handle.state.borrow().view, &book.view) {
             continue;
         }
-        let (state, started) = (handle.snapshot(), Instant::now());
-        let now = KnownAddresses::of(&state);
+
+        let state = handle.snapshot();
+        let started = Instant::now();
+        let shrunk = book.update(&state);
         if let Some(probation) = &mut probation {
-            probation.witness(&state.view, |network| now.contains_key(network));
+            probation.witness(&state.view, |network| book.networks.contains_key(network));
         }
 
-        let shrunk =
-            now.iter().filter(|(id, now)| before.get(*id).is_none_or(|before| now.may_have_lost_any(before)));
-        let shrunk = BTreeSet::from_iter(shrunk.map(|(id, _)| *id));
-        let is_affected =
-            |entry: &&Entry| entry.state == MemberState::Ready && shrunk.contains(&entry.network);
-        for entry in Vec::from_iter(state.journal.active().filter(is_affected)) {
+        let members = shrunk.into_iter().flat_map(|network| state.journal.in_network(network));
+        let ready = members.filter(|member| member.is_active() && member.entry.state == MemberState::Ready);
+        for entry in Vec::from_iter(ready.map(|member| &member.entry)) {
             let mut peers = match kernel.connected_peers(&entry.netns).await {
                 Ok(peers) => peers,
                 Err(error) => {
@@ -150,11 +190,10 @@ async fn follow<K: Kernel>(
                     continue;
                 }
             };
-            peers.retain(|peer| now[&entry.network].is_gone(entry, *peer, probation.as_ref()));
+            peers.retain(|peer| book.networks[&entry.network].is_gone(entry, *peer, probation.as_ref()));
             if !peers.is_empty() {
                 // A member may have joined and connected since the snapshot.
-                let latest =
-                    KnownAddresses::of(&handle.snapshot()).remove(&entry.network).unwrap_or_default();
+                let latest = KnownAddresses::of(&handle.snapshot(), entry.network);
                 peers.retain(|peer| latest.is_gone(entry, *peer, probation.as_ref()));
                 let result = kernel.abort_connections(&entry.netns, &peers).await;
                 failure.send_replace(result.err().map(|error| FailedAbort {
@@ -163,7 +202,6 @@ async fn follow<K: Kernel>(
                 }));
             }
         }
-        before = now;
         sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
     }
 }
