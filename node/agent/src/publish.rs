@@ -45,7 +45,7 @@ impl Publisher {
 }
 
 /// Networks come before their members, and deletions last. So other hosts never see a member whose network has no record.
-fn changes(last: Option<&HostRecords>, records: &HostRecords) -> Vec<Change> {
+pub(crate) fn changes(last: Option<&HostRecords>, records: &HostRecords) -> Vec<Change> {
     let last_networks = last.map_or_else(SharedMap::new, |last| last.networks.clone());
     let last_members = last.map_or_else(SharedMap::new, |last| last.members.clone());
 

@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod capacity_tests;
 #[cfg(test)]
+mod cost_tests;
+#[cfg(test)]
 mod departure_tests;
 mod features;
 #[cfg(test)]

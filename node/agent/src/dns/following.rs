@@ -243,3 +243,8 @@ impl DnsService {
         }
     }
 }
+
+#[cfg(test)]
+mod random_host;
+#[cfg(test)]
+mod tests;
