@@ -145,6 +145,12 @@ impl Host {
         self.liveness != Liveness::Expired || self.tunnel != TunnelState::Unknown
     }
 
+    /// Whether its agent has announced a restart, and the next one has published nothing yet. That agent answers
+    /// requests before its heartbeats make the host alive.
+    pub fn is_stopped(&self) -> bool {
+        self.liveness == Liveness::Restarting && self.records.host.restart_window_s.is_some()
+    }
+
     /// Its certificate.
     pub fn certificate(&self) -> Option<CertificateDer<'static>> {
         self.records.seal.as_ref()?.certificate()

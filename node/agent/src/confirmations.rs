@@ -66,7 +66,9 @@ where
     hosts.retain(|_, host| host.has_datapath());
     let ask = |(id, host): (HostId, Host)| async move {
         let response = match host.liveness {
-            Liveness::Dead | Liveness::Restarting => Err(format!("its agent is {}", host.liveness.as_str())),
+            liveness if liveness == Liveness::Dead || host.is_stopped() => {
+                Err(format!("its agent is {}", liveness.as_str()))
+            }
             _ if id != handle.host && !host.supports(Ability::Rules) => {
                 Err("its agent is too old; upgrade it".to_owned())
             }

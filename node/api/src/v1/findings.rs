@@ -85,8 +85,8 @@ async fn ask(api: &ApiState, state: &AgentState, id: &HostId) -> Result<Vec<Find
     let host = state.view.hosts.get(id).ok_or("it has been silent for more than a day")?;
     match host.liveness {
         Liveness::Dead | Liveness::Expired => Err("it is dead, or out of reach".to_owned()),
-        Liveness::Restarting => Err("its agent is stopped".to_owned()),
-        Liveness::Alive | Liveness::Suspect => {
+        Liveness::Restarting if host.is_stopped() => Err("its agent is stopped".to_owned()),
+        Liveness::Alive | Liveness::Suspect | Liveness::Restarting => {
             let answer = api.agent.handle.ask(id, &ListFindings, TIMEOUT).await;
             answer.map_err(|error| {
                 match host.release().filter(|release| *release != env!("CARGO_PKG_VERSION")) {

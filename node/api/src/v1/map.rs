@@ -244,11 +244,11 @@ async fn ask_host<R: HostRequest + Sync>(
     host: &HostId,
     request: R,
 ) -> (HostId, Result<R::Response, String>) {
-    let liveness = api.state.borrow().view.hosts.get(host).map(|host| host.liveness);
+    let known = api.state.borrow().view.hosts.get(host).cloned();
     let response =
-        match liveness {
-            Some(liveness @ (Liveness::Dead | Liveness::Restarting)) => {
-                Err(format!("its agent is {}", liveness.as_str()))
+        match known {
+            Some(known) if known.liveness == Liveness::Dead || known.is_stopped() => {
+                Err(format!("its agent is {}", known.liveness.as_str()))
             }
             _ => api.agent.handle.ask(host, &request, REPORT_TIMEOUT).await.map_err(|why| {
                 format!("{why}; check that its agent is running, up to date and not overloaded")

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use gossip::Liveness;
 use gossip::id::{IdOrName, NetworkId};
 use gossip::record::MemberState;
 use gossip::testing::MemoryNetwork;
 use netplumb::MemoryKernel;
-use node_agent::AgentState;
+use node_agent::{AgentState, ask_network};
 use node_agent::store::{MemoryStore, Store as _};
 use node_state::config::Config;
 use node_state::error::ErrorKind;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::Agent;
 use super::fixtures::{address, agent, agent_with, call, config, kernel};
 use crate::members::attach::{AttachRequest, EndpointBinding, MemberSpec};
+use crate::rules::ReportDenied;
 
 /// Waits until the agent's state meets a condition.
 async fn shows<S>(agent: &Agent<MemoryKernel, S>, what: impl Fn(&AgentState) -> bool) -> AgentState {
@@ -122,6 +124,30 @@ async fn a_record_that_cannot_be_published_blocks_no_other() {
     };
     shows(&other, ready).await;
     assert_eq!(shows(&host, ready).await.unpublished.len(), 1, "the record is still reported");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_agent_is_asked_as_soon_as_its_records_arrive() {
+    let network = MemoryNetwork::new();
+    let kernels = [kernel(1), kernel(2)];
+    let store = MemoryStore::default();
+    let host = agent(&network, 1, &kernels[0], MemoryStore::default(), gossip::unix_ns).await;
+    let other = agent(&network, 2, &kernels[1], store.clone(), gossip::unix_ns).await;
+    let id = other.handle.host.clone();
+    let private = NetworkId::random();
+    other.members.clone().attach(call(&kernels[1], private, "c")).await.unwrap();
+
+    other.stop().await;
+    let stopped = shows(&host, |state| state.view.hosts[&id].liveness == Liveness::Restarting).await;
+    let answers = ask_network(&host.handle, private, &ReportDenied(private)).await;
+    assert_eq!(answers[&id], Err("its agent is restarting".to_owned()));
+
+    let _next = agent(&network, 2, &kernels[1], store, gossip::unix_ns).await;
+    let generation = stopped.view.hosts[&id].generation;
+    let back = shows(&host, |state| state.view.hosts[&id].generation > generation).await;
+    assert_eq!(back.view.hosts[&id].liveness, Liveness::Restarting, "its heartbeats do not count yet");
+    let answers = ask_network(&host.handle, private, &ReportDenied(private)).await;
+    assert!(answers[&id].is_ok(), "{answers:?}");
 }
 
 /// A feature that empties the kernel's counters as it starts has to know whose they are.
