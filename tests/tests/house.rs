@@ -138,7 +138,7 @@ fn io_happens_only_in_the_files_that_may_do_it() {
 fn only_the_writers_of_readiness_use_its_flags() {
     let allowed = [
         "node/state/src/host/projection/readiness.rs",
-        "node/state/src/host/model/journal.rs",
+        "node/state/src/host/model/own_members.rs",
         "node/features/src/members/drain.rs",
         "node/features/src/forwards.rs",
         "node/features/src/members/reservations.rs",

@@ -18,13 +18,13 @@ use tokio::time::Instant;
 
 use super::replica::StoredState;
 use crate::config::Config;
-use crate::id::{HostId, MemberId, NetworkId, Region};
+use crate::id::{HostId, MemberId, NetworkId};
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::owner::Owner;
 use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, TunnelState, View, ago};
 use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
-use parsing::ParsedRecords;
+use parsing::{ParsedRecords, RecordParser};
 
 /// One generation of a host, as chitchat's failure detector sees it.
 #[derive(Clone, Copy)]
@@ -56,11 +56,10 @@ pub(crate) struct KnownRecords<'a> {
 pub(crate) struct ViewBuilder {
     own: HostId,
     own_node_id: String,
-    region: Region,
+    parser: RecordParser,
     /// The generation and address that this agent publishes under. `None` until it joins.
     published: Option<(u64, SocketAddr)>,
     timings: Timings,
-    counters: Arc<Counters>,
     hosts: BTreeMap<Arc<str>, TrackedHost>,
     vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
     /// Whether the initial sync is complete: all records of the region have arrived.
@@ -181,10 +180,9 @@ impl ViewBuilder {
         let mut builder = Self {
             own: config.identity.host.clone(),
             own_node_id: config.identity.host.node_id(),
-            region: config.identity.region.clone(),
+            parser: RecordParser { region: config.identity.region.clone(), counters },
             published: None,
             timings: config.timings,
-            counters,
             hosts: BTreeMap::new(),
             vanished: BTreeMap::new(),
             synced: false,

@@ -162,7 +162,7 @@ impl ViewBuilder {
         key_values: impl Iterator<Item = (&'a str, &'a str)>,
         members: impl Iterator<Item = (&'a str, Instant)>,
     ) {
-        let Some(parsed) = self.parse(known.node_id, key_values, None, None) else { return };
+        let Some(parsed) = self.parser.parse(known.node_id, key_values, None, None) else { return };
         let last = known.accepted(Arc::new(parsed));
         for (key, since) in members {
             let Ok(Key::Member(network, member)) = key.parse() else { continue };

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, LazyLock};
 
-use super::ViewBuilder;
+use crate::id::Region;
 use crate::records::record::{
     CERTIFICATE_KEY, HostRecord, Key, MEMBERS_MAX, MalformedRecord, Record, SEAL_KEY, Seal,
 };
 use crate::records::shared_map::SharedMap;
 use crate::records::view::HostRecords;
+use crate::transport::counters::Counters;
 
 /// Its key is secret, so no host can choose two texts with the same hash.
 static TEXT_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
@@ -26,7 +27,14 @@ pub(super) struct ParsedRecords {
     text_hashes: Box<[u64]>,
 }
 
-impl ViewBuilder {
+#[derive(Debug)]
+pub(super) struct RecordParser {
+    pub(super) region: Region,
+    /// Where malformed records are counted.
+    pub(super) counters: Arc<Counters>,
+}
+
+impl RecordParser {
     /// Parses one host's records. Falls back to `last_host` if there is no `host` record, and returns `None` if both
     /// are missing. The result shares its unchanged records with the host's `earlier` ones, and does not depend on them.
     pub(super) fn parse<'a>(

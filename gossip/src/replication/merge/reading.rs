@@ -32,7 +32,7 @@ impl ViewBuilder {
         let last_host = same.map(|accepted| &accepted.records.host);
         let earlier = track.accepted.as_ref().map(|accepted| &*accepted.parsed);
         let parsed = shared_records(node_id, state.key_values(), || {
-            self.parse(node_id, state.key_values(), last_host, earlier)
+            self.parser.parse(node_id, state.key_values(), last_host, earlier)
         });
         let accepted = parsed.map(|parsed| Accepted {
             host: parsed.records.host.name.clone(),
@@ -75,7 +75,7 @@ impl ViewBuilder {
         }
         let earlier = tracked.and_then(TrackedHost::accepted).map(|accepted| &*accepted.parsed);
         let parsed = shared_records(known.node_id, key_values.clone(), || {
-            self.parse(known.node_id, key_values.clone(), None, earlier)
+            self.parser.parse(known.node_id, key_values.clone(), None, earlier)
         });
         let Some(parsed) = parsed else { return };
         let node_id = shared_node_id(known.node_id);

@@ -147,8 +147,9 @@ async fn within_a_generation_the_view_never_goes_back() {
 async fn records_are_parsed_only_after_a_new_version() {
     let mut region = Region::of(&[]);
     let first = region.read_state(seen("b", 5, 2, &[member(1), host("b")]));
-    let quarantined =
-        |region: &Region| region.builder.counters.get("records_rejected_total", &[("reason", "value")]);
+    let quarantined = |region: &Region| {
+        region.builder.parser.counters.get("records_rejected_total", &[("reason", "value")])
+    };
     let mut broken = seen("b", 5, 3, &[member(1), host("b")]);
     broken
         .key_values

@@ -15,7 +15,7 @@ use super::desired_kernel::{KernelStatus, Sources};
 use super::event::EventKind;
 use super::host_wide::HostWide;
 use super::model::Entry;
-use super::projection;
+use super::{own_records, projection};
 
 impl HostState {
     /// Takes note of the time and of the reconciler's progress, before any change. After a stall, this host does not act
@@ -78,7 +78,7 @@ impl HostState {
 
     /// Merges this host's records into the region's view, and finds out which networks have changed.
     fn update_view(&mut self, changed: &mut ChangedNetworks) {
-        let own = self.update_own_records();
+        let own = own_records::update(self);
         let view = self.resources.disputes.filter(self.own.merged.clone(), &self.resources.ledger);
         let old = std::mem::replace(&mut self.view, view);
         if !Arc::ptr_eq(&old, &self.view) {

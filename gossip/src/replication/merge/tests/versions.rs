@@ -36,15 +36,15 @@ async fn a_members_version_is_not_trusted() {
 
 #[tokio::test(start_paused = true)]
 async fn records_do_not_depend_on_the_earlier_ones_that_they_are_compared_with() {
-    let builder = Region::of(&[]).builder;
+    let parser = Region::of(&[]).builder.parser;
     let mut rng = StdRng::seed_from_u64(1);
     let mut earlier = None;
     for round in 0..300 {
         let texts = random_texts(&mut rng);
         let texts = texts.iter().map(|(key, value)| (key.as_str(), value.as_str()));
 
-        let alone = builder.parse("b", texts.clone(), None, None).unwrap();
-        let compared = builder.parse("b", texts, None, earlier.as_ref()).unwrap();
+        let alone = parser.parse("b", texts.clone(), None, None).unwrap();
+        let compared = parser.parse("b", texts, None, earlier.as_ref()).unwrap();
         assert_eq!(compared.records, alone.records, "round {round}");
         assert_eq!(compared.is_clean, alone.is_clean, "round {round}");
         earlier = Some(compared);
