@@ -10,7 +10,7 @@ use netplumb::kernel::Kernel;
 use node_state::host::allocation::ChangedNetworks;
 use node_state::host::model::{Item, ItemId};
 use node_state::host::{Event, HostState, KernelStatus, Target};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
@@ -26,6 +26,8 @@ use crate::store::Store;
 pub const TICK: Duration = Duration::from_secs(1);
 /// How many changes may wait for the loop. Further callers wait to submit theirs.
 const JOBS_MAX: usize = 256;
+/// How many of those may belong to a burst: one that runs, and one that keeps the loop from running idle.
+const TURNS: usize = 2;
 /// How long a stopping agent waits for the last writes of the journal. No caller is waiting for those.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -81,6 +83,7 @@ impl RunningLoop {
             journal_status,
             metrics: local.metrics.clone(),
             jobs,
+            turns: Arc::new(Semaphore::new(TURNS)),
             gossip: gossip.clone(),
         };
         let publisher = Publisher::default();

@@ -10,7 +10,7 @@ use node_state::error::Error;
 use node_state::host::model::ItemId;
 use node_state::host::{EventKind, HostState, KernelStatus};
 use node_state::metrics::Metrics;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::persist::JournalStatus;
@@ -51,6 +51,7 @@ pub struct Handle {
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
     pub(super) jobs: mpsc::Sender<Job>,
+    pub(super) turns: Arc<Semaphore>,
     pub(super) gossip: GossipSlot,
 }
 
@@ -74,6 +75,12 @@ impl Handle {
         change: impl FnOnce(&mut HostState) -> T + Send + 'static,
     ) -> Result<T, Error> {
         self.change_with_dns(|local, _| change(local)).await
+    }
+
+    /// Waits for a turn to submit a change that may come in a burst. Hold the turn until the change has returned. The burst
+    /// then waits here, and other changes pass it.
+    pub async fn turn(&self) -> SemaphorePermit<'_> {
+        self.turns.acquire().await.expect("the semaphore is never closed")
     }
 
     /// Like [`change`](Self::change), for a change that opens a container's name server.

@@ -1,6 +1,8 @@
 //! Starts an agent: restores the state of the previous run, and starts the event loop and the features.
 
 #[cfg(test)]
+mod burst_tests;
+#[cfg(test)]
 mod capacity_tests;
 #[cfg(test)]
 mod cost_tests;

@@ -22,7 +22,7 @@ use super::attach::{AttachRequest, MemberSpec, Netns, check_ifname, check_naming
 use super::confirm::{CONFIRMATION_TIMEOUT, Propagation, confirm, live_hosts_in};
 use super::cut_off;
 use super::listeners::Starts;
-use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, run_rounds_until};
+use crate::networks::allocate::{ATTACH_TIMEOUT, AllocationDelay, RETRY, TimeLimit, run_rounds_until};
 
 /// Time limit for building a member in the kernel. It is long, because a booting machine can be very slow, and Docker and
 /// Podman never repeat a start that has failed.
@@ -70,7 +70,6 @@ impl<K: Kernel> Members<K> {
         request: AttachRequest,
         pending: PendingAttach,
     ) -> Result<(Entry, Propagation), Error> {
-        let deadline = Instant::now() + ATTACH_TIMEOUT;
         let options = &request.options;
         check_naming(&request.container, options.ordinal, &options.ports)?;
         options.container_id.as_deref().map_or(Ok(()), |id| check_naming(id, None, &[]))?;
@@ -81,7 +80,7 @@ impl<K: Kernel> Members<K> {
         }
 
         let mut delay = AllocationDelay::default();
-        let entry = match self.add_member(&request, deadline, &pending, &mut delay).await? {
+        let entry = match self.add_member(&request, &pending, &mut delay).await? {
             (entry, true) => entry,
             (entry, false) => {
                 cut_off::check(&self.handle, &entry.member, &entry.container)?;
@@ -150,31 +149,33 @@ impl<K: Kernel> Members<K> {
     async fn add_member(
         &self,
         request: &AttachRequest,
-        deadline: Instant,
         pending: &PendingAttach,
         delay: &mut AllocationDelay,
     ) -> Result<(Entry, bool), Error> {
-        let name_deadline = deadline.min(Instant::now() + NAME_TIMEOUT);
+        let mut limit = TimeLimit::for_caller();
+        let name_deadline = Instant::now() + NAME_TIMEOUT;
         loop {
             let container = self.open_netns(&request.options.netns).await?;
             let (asked, netns) = (request.clone(), container.netns.clone());
             let round = move |local: &mut HostState, attempt: &mut _| {
                 add::add_member(local, asked, container, attempt)
             };
-            match run_rounds_until(&self.handle, Some(deadline), pending.cancelled(), delay, round).await? {
+            match run_rounds_until(&self.handle, &mut limit, pending.cancelled(), delay, round).await? {
                 AddOutcome::Existing(entry) => return Ok((*entry, false)),
                 AddOutcome::New(entry) => return Ok((*entry, true)),
                 // While a lost journal is being recovered, the leftovers may turn out to be a member.
                 AddOutcome::Leftovers if let Ok(_alone) = self.recovery.running.try_lock() => {
                     self.kernel.clean_container(&netns).await.map_err(|e| Error::from(&e))?;
                 }
-                AddOutcome::Leftovers | AddOutcome::Leaving if Instant::now() + RETRY > deadline => {
-                    return Err(Error::timeout(
-                        "an earlier member is still being removed from the container",
-                    )
-                    .hint("see the agent's log for the operation that is stuck"));
+                AddOutcome::Leftovers | AddOutcome::Leaving => {
+                    if !limit.put_off(Instant::now() + RETRY) {
+                        return Err(Error::timeout(
+                            "an earlier member is still being removed from the container",
+                        )
+                        .hint("see the agent's log for the operation that is stuck"));
+                    }
+                    tokio::time::sleep(RETRY).await;
                 }
-                AddOutcome::Leftovers | AddOutcome::Leaving => tokio::time::sleep(RETRY).await,
                 AddOutcome::NameTaken(entry) => {
                     self.release_name(*entry, request.options.container_id.as_deref(), name_deadline).await?;
                 }
@@ -216,7 +217,7 @@ impl<K: Kernel> Members<K> {
     ) -> Result<Propagation, Error> {
         let built = async {
             self.handle.wait_for_disk(ItemId::Member(entry.member.clone())).await?;
-            self.builds.build(&entry.member, Instant::now() + BUILD_TIMEOUT).await
+            self.builds.build(&entry.member, BUILD_TIMEOUT).await
         };
         let hosts = live_hosts_in(&self.handle, entry.network);
         let (built, propagation) =

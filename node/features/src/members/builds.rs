@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use gossip::id::{MemberId, NetworkId};
 use node_agent::{Handle, Registry, kernel_timeout, stopping};
 use node_state::error::Error;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of members built together. A larger group delays its first members, because all become ready
@@ -28,6 +29,8 @@ struct NetworkTurns(VecDeque<VecDeque<WaitingMember>>);
 pub(super) struct BuildQueue {
     handle: Handle,
     waiting: mpsc::UnboundedSender<WaitingMember>,
+    /// When the kernel has last finished a group.
+    progress: watch::Receiver<Instant>,
     /// No new member is built while this is locked.
     pub(super) pause: Arc<Mutex<()>>,
 }
@@ -36,23 +39,37 @@ impl BuildQueue {
     pub(super) fn start(handle: &Handle, registry: &mut Registry) -> BuildQueue {
         let (waiting, queue) = mpsc::unbounded_channel();
         let pause = Arc::<Mutex<()>>::default();
-        registry.spawn(build_groups(handle.clone(), queue, pause.clone()));
-        BuildQueue { handle: handle.clone(), waiting, pause }
+        let (report, progress) = watch::channel(Instant::now());
+        registry.spawn(build_groups(handle.clone(), queue, pause.clone(), report));
+        BuildQueue { handle: handle.clone(), waiting, progress, pause }
     }
 
-    /// Queues a member whose entry is on disk, and waits until its kernel objects are built.
-    pub(super) async fn build(&self, member: &MemberId, deadline: Instant) -> Result<(), Error> {
-        let (reply, revision) = oneshot::channel();
+    /// Queues a member whose entry is on disk, and waits until its kernel objects are built. The time limit starts again
+    /// whenever an earlier group is finished, so a long queue fails no member.
+    pub(super) async fn build(&self, member: &MemberId, limit: Duration) -> Result<(), Error> {
+        let queued = Instant::now();
+        let (reply, mut turn) = oneshot::channel();
         let network = self.handle.state.borrow().journal.get(member).map(|entry| entry.network);
         self.waiting
             .send(WaitingMember { network, member: member.clone(), reply })
             .map_err(|_| stopping())?;
-        let revision = timeout_at(deadline, revision)
-            .await
-            .map_err(|_| kernel_timeout("earlier attaches to be built"))?
-            .map_err(|_| stopping())?;
-        let status = self.handle.wait_for_kernel(revision, deadline).await?;
+
+        let revision = loop {
+            let deadline = self.deadline(queued, limit);
+            if Instant::now() >= deadline {
+                return Err(kernel_timeout("earlier attaches to be built"));
+            }
+            if let Ok(revision) = timeout_at(deadline, &mut turn).await {
+                break revision.map_err(|_| stopping())?;
+            }
+        };
+
+        let status = self.handle.wait_for_kernel(revision, self.deadline(queued, limit)).await?;
         status.failed.get(member).map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    fn deadline(&self, queued: Instant, limit: Duration) -> Instant {
+        queued.max(*self.progress.borrow()) + limit
     }
 }
 
@@ -83,6 +100,7 @@ async fn build_groups(
     handle: Handle,
     mut queue: mpsc::UnboundedReceiver<WaitingMember>,
     pause: Arc<Mutex<()>>,
+    progress: watch::Sender<Instant>,
 ) -> Option<()> {
     let mut turns = NetworkTurns::default();
     let mut status = handle.kernel_status.clone();
@@ -105,6 +123,7 @@ async fn build_groups(
             _ = waiting.reply.send(revision);
         }
         status.wait_for(|status| status.revision >= revision).await.ok()?;
+        progress.send_replace(Instant::now());
     }
 }
 

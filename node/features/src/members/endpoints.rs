@@ -161,7 +161,7 @@ impl<K: Kernel> Members<K> {
     /// # Errors
     /// The member has been released, or cannot be built.
     pub(super) async fn finish(&self, member: &MemberId) -> Result<(), Error> {
-        self.builds.build(member, Instant::now() + ATTACH_TIMEOUT).await?;
+        self.builds.build(member, ATTACH_TIMEOUT).await?;
         self.mark_ready(member).await?;
         Ok(())
     }

@@ -14,7 +14,9 @@ use node_state::host::allocation::{Attempt, Requirements};
 use node_state::host::model::Entry;
 use node_state::host::{EventKind, HostState, projection};
 
-use crate::networks::allocate::{AllocationDelay, Blocked, Round, allocate, run_rounds, run_rounds_until};
+use crate::networks::allocate::{
+    AllocationDelay, Blocked, Round, TimeLimit, allocate, run_rounds, run_rounds_until,
+};
 
 /// Maximum number of members that get new resources within one tick.
 const REALLOCATIONS_PER_TICK: usize = 10;
@@ -27,7 +29,7 @@ pub(super) async fn follow_conflicts(handle: Handle) -> Option<()> {
         let (loser, delay) = (member.clone(), &mut AllocationDelay::default());
         let round = move |local: &mut HostState, attempt: &mut Attempt| reallocate(local, &loser, attempt);
         // The round logs any error.
-        let _ = run_rounds_until(&handle, None, std::future::pending(), delay, round).await;
+        let _ = run_rounds_until(&handle, &mut TimeLimit::none(), std::future::pending(), delay, round).await;
         member
     };
     loop {

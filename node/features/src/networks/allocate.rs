@@ -4,7 +4,6 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::join_all;
 use gossip::id::{HostId, IdOrName, Name, NetworkId};
 use gossip::record::MemberState;
@@ -16,8 +15,10 @@ use node_state::host::model::Entry;
 use node_state::host::{HostState, limit};
 use tokio::time::{Instant, sleep_until};
 
-/// Time limit for an allocation that a caller waits for.
+/// Time limit for an allocation that a caller waits for. See [`TimeLimit`] for what counts.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an allocation may wait for its own host before that counts too. An overloaded host must give up at some point.
+const QUEUE_TIME_MAX: Duration = Duration::from_secs(120);
 /// Time until the next round when this host is not ready yet.
 pub(crate) const RETRY: Duration = Duration::from_millis(20);
 /// Shortest delay that is reported to the caller.
@@ -69,53 +70,131 @@ impl AllocationDelay {
     }
 }
 
+/// The time limit of an allocation. It stands still while the allocation only waits for this host's queue, event loop or
+/// kernel, as it does behind many other attaches.
+pub(crate) struct TimeLimit {
+    deadline: Option<Instant>,
+    /// When the next round would run on an idle host.
+    due: Instant,
+    /// What is left of [`QUEUE_TIME_MAX`].
+    queue_time_left: Duration,
+}
+
+impl TimeLimit {
+    /// The limit of an allocation that a caller waits for.
+    pub(crate) fn for_caller() -> TimeLimit {
+        TimeLimit { deadline: Some(Instant::now() + ATTACH_TIMEOUT), ..TimeLimit::none() }
+    }
+
+    /// Lets an allocation wait as long as the agent runs.
+    pub(crate) fn none() -> TimeLimit {
+        TimeLimit { deadline: None, due: Instant::now(), queue_time_left: QUEUE_TIME_MAX }
+    }
+
+    /// Puts the next round off. Returns false if it would be too late.
+    pub(crate) fn put_off(&mut self, until: Instant) -> bool {
+        self.due = until;
+        self.deadline.is_none_or(|deadline| until <= deadline)
+    }
+
+    fn extend(&mut self, queued: Duration) {
+        self.deadline = self.deadline.map(|deadline| deadline + queued);
+        self.queue_time_left -= queued;
+    }
+}
+
+/// What comes back from the event loop.
+struct FinishedRound<T> {
+    outcome: Round<T>,
+    attempt: Attempt,
+    /// How much later than on an idle host the round has run.
+    queued: Duration,
+}
+
 /// Repeats a round until the allocation succeeds, fails or times out.
 pub(crate) async fn run_rounds<T: Send + 'static>(
     handle: &Handle,
     round: impl FnOnce(&mut HostState, &mut Attempt) -> Round<T> + Clone + Send + 'static,
 ) -> Result<T, Error> {
-    let deadline = Some(Instant::now() + ATTACH_TIMEOUT);
-    run_rounds_until(handle, deadline, std::future::pending(), &mut AllocationDelay::default(), round).await
+    let limit = &mut TimeLimit::for_caller();
+    run_rounds_until(handle, limit, std::future::pending(), &mut AllocationDelay::default(), round).await
 }
 
-/// Like [`run_rounds`], but without a deadline it retries as long as the agent runs, and it ends with the error of
-/// `cancelled`. Stopping between rounds is safe, because only the final round claims resources.
+/// Like [`run_rounds`], with the caller's limit, and it ends with the error of `cancelled`. Stopping between rounds is
+/// safe, because only the final round claims resources.
 pub(crate) async fn run_rounds_until<T: Send + 'static>(
     handle: &Handle,
-    deadline: Option<Instant>,
+    limit: &mut TimeLimit,
     cancelled: impl Future<Output = Error>,
     delay: &mut AllocationDelay,
     round: impl FnOnce(&mut HostState, &mut Attempt) -> Round<T> + Clone + Send + 'static,
 ) -> Result<T, Error> {
-    let (mut attempt, mut cancelled) = (Attempt::default(), pin!(cancelled));
+    let mut cancelled = pin!(cancelled);
+    let mut attempt = Attempt::default();
+    let mut has_responses = false;
     loop {
-        cancelled.as_mut().now_or_never().map_or(Ok(()), Err)?;
-        let round = round.clone();
-        let outcome;
-        (outcome, attempt) = handle.change(move |local| (round(local, &mut attempt), attempt)).await?;
-        match outcome {
+        // Grants expire soon, so a round that brings some passes the allocations that wait for their turn.
+        let turn = tokio::select! {
+            biased;
+            error = &mut cancelled => return Err(error),
+            () = std::future::ready(()), if has_responses => None,
+            turn = handle.turn() => Some(turn),
+        };
+        let finished = run_round(handle, limit, attempt, round.clone()).await?;
+        drop(turn);
+        attempt = finished.attempt;
+
+        // If the same thing is still missing, it was missing during the time in the queue too.
+        if !matches!(&finished.outcome, Err(Blocked::Wait(_, reason)) if *reason == delay.reason) {
+            limit.extend(finished.queued);
+        }
+        limit.due = Instant::now();
+
+        match finished.outcome {
             Ok(allocated) => return Ok(allocated),
             Err(Blocked::Failed(error)) => return Err(error),
-            Err(Blocked::Wait(until, reason)) if deadline.is_some_and(|deadline| until > deadline) => {
-                return Err(Error::unavailable(reason));
-            }
             Err(Blocked::Wait(until, reason)) => {
+                if !limit.put_off(until) {
+                    return Err(Error::unavailable(reason));
+                }
                 delay.add(until.saturating_duration_since(Instant::now()), reason);
                 tokio::select! {
                     error = &mut cancelled => return Err(error),
                     () = sleep_until(until) => {}
                 }
+                has_responses = false;
             }
             Err(Blocked::Ask(requests)) => {
-                let asked = Instant::now();
-                let asking = requests
-                    .iter()
-                    .map(|(host, request)| handle.ask_within(host, request, Attempt::RESPONSE_TIMEOUT));
-                for ((host, request), response) in requests.iter().zip(join_all(asking).await) {
-                    attempt.record_response(host, request, response.ok(), asked);
-                }
+                ask_coordinators(handle, &requests, &mut attempt).await;
+                limit.due = Instant::now();
+                has_responses = true;
             }
         }
+    }
+}
+
+async fn run_round<T: Send + 'static>(
+    handle: &Handle,
+    limit: &TimeLimit,
+    mut attempt: Attempt,
+    round: impl FnOnce(&mut HostState, &mut Attempt) -> Round<T> + Send + 'static,
+) -> Result<FinishedRound<T>, Error> {
+    let TimeLimit { due, queue_time_left, .. } = *limit;
+    let finished = handle.change(move |local| {
+        let queued = local.now.saturating_duration_since(due).min(queue_time_left);
+        attempt.extend(queued);
+        let outcome = round(local, &mut attempt);
+        FinishedRound { outcome, attempt, queued }
+    });
+    finished.await
+}
+
+async fn ask_coordinators(handle: &Handle, requests: &[(HostId, AllocationRequest)], attempt: &mut Attempt) {
+    let asked = Instant::now();
+    let asking =
+        requests.iter().map(|(host, request)| handle.ask_within(host, request, Attempt::RESPONSE_TIMEOUT));
+    for ((host, request), response) in requests.iter().zip(join_all(asking).await) {
+        attempt.record_response(host, request, response.ok(), asked);
     }
 }
 

@@ -55,6 +55,8 @@ pub struct Coordinators {
     last_handover: Option<Instant>,
     /// When the event loop last ran.
     last_run: Instant,
+    /// When the suspension after the event loop's last stall ends.
+    stall_recovery: Option<Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -98,6 +100,7 @@ impl Coordinators {
             suspended: None,
             last_handover: None,
             last_run: now,
+            stall_recovery: None,
         }
     }
 
@@ -127,8 +130,14 @@ impl Coordinators {
     pub fn detect_stall(&mut self, now: Instant) {
         if now > self.last_run + self.stabilization_period {
             self.suspended = Some(now + self.stabilization_period);
+            self.stall_recovery = self.suspended;
         }
         self.last_run = now;
+    }
+
+    /// When this host may grant again after its last stall, if it has ever stalled.
+    pub fn stall_recovery(&self) -> Option<Instant> {
+        self.stall_recovery
     }
 
     /// Applies the changes of a new view.

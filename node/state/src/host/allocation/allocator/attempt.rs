@@ -85,6 +85,17 @@ impl Attempt {
         *self.began.get_or_insert(now)
     }
 
+    /// Moves the deadline by the time that a round has waited for this host. No coordinator is to blame for that.
+    pub fn extend(&mut self, queued: Duration) {
+        self.deadline = self.deadline.map(|deadline| deadline + queued);
+    }
+
+    /// Leaves time for `ROUNDS_MAX` timeouts after this host has recovered from a stall.
+    pub(super) fn outlast_stall(&mut self, recovered: Instant) {
+        let earliest = recovered + Self::RESPONSE_TIMEOUT * ROUNDS_MAX;
+        self.deadline = self.deadline.map(|deadline| deadline.max(earliest));
+    }
+
     /// Gives the attempt new rounds and a new deadline. It goes on avoiding the silent coordinators of VNIs.
     pub(super) fn restart(&mut self) {
         *self = Attempt {

@@ -76,6 +76,9 @@ impl Allocator<'_> {
     }
 
     fn round(&mut self, needed: &Requirements, attempt: &mut Attempt, rng: &mut impl Rng) -> Next {
+        if let Some(recovered) = self.coordinators.stall_recovery() {
+            attempt.outlast_stall(recovered);
+        }
         let deadline = attempt.begin_round(self.coordinators.stabilization_period(), self.now);
         attempt.drop_stale(self, needed);
         attempt.drop_stale_refusal(self);
