@@ -11,6 +11,7 @@ use tests::Container;
 use tests::checks::cost;
 use tests::wait::timed;
 
+use self::bridge::PluginCosts;
 use self::meter::{Meter, Stretch};
 use super::scene::{PlatformScene, attach, call, detach, project_path};
 use crate::growth::wait_for_cleanup;
@@ -19,13 +20,15 @@ use crate::report::{Row, Samples};
 const SMALL: usize = 30;
 const FULL: usize = 300;
 const ROUNDS: usize = 9;
+/// One reboot has too few attaches on the small host. If it is slow, the full host looks good.
+const SMALL_REBOOTS: usize = 3;
 
 /// The router's joins that are compared. Each figure is the median of the joins around it.
 const EARLY_JOIN: usize = 10;
 const LATE_JOIN: usize = 100;
 const JOINS_AROUND: usize = 4;
 
-/// The agent's CPU time above idle for each kind of change, in ms.
+/// The agent's CPU time above idle for each kind of change, in ms, and its memory.
 #[derive(Debug)]
 struct ChangeCosts {
     attach: f64,
@@ -34,6 +37,8 @@ struct ChangeCosts {
     remote_attach: f64,
     /// For a whole second.
     idle: f64,
+    resident_mb: f64,
+    peak_mb: f64,
 }
 
 /// A router's join of one more network, in ms.
@@ -57,21 +62,21 @@ pub fn measure(part: &str) -> io::Result<Vec<Row>> {
         return Err(io::Error::other(limits));
     }
 
-    let is_all = !part.starts_with("cost-");
     let mut rows = Vec::new();
-    if is_all || part == "cost-changes" {
-        rows.extend(changes(&sizes)?);
-    }
-    if is_all || part == "cost-reboot" {
-        rows.extend(reboots(&sizes)?);
-    }
-    if is_all || part == "cost-router" {
+    if is_selected(part, "cost-router") {
         rows.extend(router()?);
     }
-    if is_all || part == "cost-shared" {
+    if is_selected(part, "cost-changes") || is_selected(part, "cost-reboot") {
+        rows.extend(projects(part, &sizes)?);
+    }
+    if is_selected(part, "cost-shared") {
         rows.extend(shared_network(&sizes)?);
     }
     Ok(rows)
+}
+
+fn is_selected(part: &str, name: &str) -> bool {
+    part == name || !part.starts_with("cost-")
 }
 
 fn option(name: &str, default: usize) -> io::Result<usize> {
@@ -88,18 +93,33 @@ fn new_scene() -> io::Result<PlatformScene> {
     Ok(PlatformScene::new())
 }
 
-fn changes(sizes: &Sizes) -> io::Result<Vec<Row>> {
-    let count = sizes.full;
-    let plugin = bridge::attach_costs(sizes)?;
-
+/// A network for each container. Changes and reboots share the scene, because it takes long to fill and to remove.
+fn projects(part: &str, sizes: &Sizes) -> io::Result<Vec<Row>> {
+    let mut changes = Vec::new();
+    let mut reboots = Vec::new();
     let mut scene = new_scene()?;
-    scene.fill(SMALL)?;
-    let small = change_costs(&mut scene, sizes.rounds)?;
-    let small_mb = cost::resident_mb(scene.pid())?;
+    for count in [SMALL, sizes.full] {
+        scene.fill(count)?;
+        if is_selected(part, "cost-changes") {
+            changes.push(change_costs(&mut scene, sizes.rounds)?);
+        }
+        if is_selected(part, "cost-reboot") {
+            reboots.push(reboot_cost(&mut scene)?);
+        }
+    }
+    drop(scene);
 
-    scene.fill(count)?;
-    let full = change_costs(&mut scene, sizes.rounds)?;
+    let mut rows = Vec::new();
+    if let [small, full] = &changes[..] {
+        rows.extend(change_rows(small, full, &bridge::attach_costs(sizes)?, sizes.full));
+    }
+    if let [small, full] = reboots[..] {
+        rows.extend(compare("a reboot, for each member", small, full, sizes.full, 1.3));
+    }
+    Ok(rows)
+}
 
+fn change_rows(small: &ChangeCosts, full: &ChangeCosts, plugin: &PluginCosts, count: usize) -> Vec<Row> {
     let mut rows = Vec::new();
     rows.extend(compare("an attach", small.attach, full.attach, count, 1.5));
     rows.extend(compare("a detach", small.detach, full.detach, count, 1.5));
@@ -112,11 +132,11 @@ fn changes(sizes: &Sizes) -> io::Result<Vec<Row>> {
             .at_most(2.0),
         Row::millis(format!("an idle second: CPU time among {SMALL}"), small.idle),
         Row::millis(format!("an idle second: CPU time among {count}"), full.idle),
-        Row::figure(format!("the agent's memory with {SMALL}"), "MB", small_mb),
-        Row::figure(format!("the agent's memory with {count}"), "MB", cost::resident_mb(scene.pid())?),
-        Row::figure(format!("the agent's memory with {count}, at most"), "MB", cost::peak_mb(scene.pid())?),
+        Row::figure(format!("the agent's memory with {SMALL}"), "MB", small.resident_mb),
+        Row::figure(format!("the agent's memory with {count}"), "MB", full.resident_mb),
+        Row::figure(format!("the agent's memory with {count}, at most"), "MB", full.peak_mb),
     ]);
-    Ok(rows)
+    rows
 }
 
 /// The CPU time on both hosts, and their ratio with its target.
@@ -160,37 +180,33 @@ fn change_costs(scene: &mut PlatformScene, rounds: usize) -> io::Result<ChangeCo
         drain: meter.above_idle(&drains),
         remote_attach: meter.above_idle(&remote_attaches),
         idle: meter.idle_ms_per_s(),
+        resident_mb: cost::resident_mb(scene.pid())?,
+        peak_mb: cost::peak_mb(scene.pid())?,
     };
     eprintln!("{} containers: {costs:.1?}", newest.len());
     Ok(costs)
 }
 
-fn reboots(sizes: &Sizes) -> io::Result<[Row; 3]> {
-    let mut scene = new_scene()?;
-    scene.fill(SMALL)?;
-    let small = reboot_cost(&mut scene)?;
-    scene.fill(sizes.full)?;
-    let full = reboot_cost(&mut scene)?;
-
-    Ok(compare("a reboot, for each member", small, full, sizes.full, 1.3))
-}
-
 /// The new agent's CPU time from its start until the containers have attached in turn, in ms for each of them.
 fn reboot_cost(scene: &mut PlatformScene) -> io::Result<f64> {
+    let count = scene.containers.len();
     let mut meter = Meter::start(scene.pid());
     meter.idle()?;
     meter.idle()?;
 
-    scene.cut_power();
-    wait_for_cleanup()?;
-    let (refused, took) = timed(|| scene.boot());
-    if refused > 0 {
-        return Err(io::Error::other(format!("after a reboot, {refused} attaches were refused")));
+    let mut boots = Vec::new();
+    for _ in 0..if count == SMALL { SMALL_REBOOTS } else { 1 } {
+        scene.cut_power();
+        wait_for_cleanup()?;
+        let (refused, took) = timed(|| scene.boot());
+        if refused > 0 {
+            return Err(io::Error::other(format!("after a reboot, {refused} attaches were refused")));
+        }
+        boots.push(Stretch::since_start(scene.pid(), took)?);
     }
 
-    let boot = Stretch::since_start(scene.pid(), took)?;
-    let cost = meter.above_idle(&[boot]) / scene.containers.len() as f64;
-    eprintln!("a reboot with {} containers: {cost:.1} ms each, in {took:.1?}", scene.containers.len());
+    let cost = meter.above_idle(&boots) / count as f64;
+    eprintln!("a reboot with {count} containers: {cost:.1} ms each");
     Ok(cost)
 }
 
