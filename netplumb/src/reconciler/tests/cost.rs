@@ -45,7 +45,7 @@ struct Cost {
 }
 
 /// Each of its networks has one member.
-struct Host {
+struct CountedHost {
     reconciler: Reconciler<MemoryKernel>,
     /// Its keys are slow to derive.
     template: Network,
@@ -61,9 +61,9 @@ fn subnet(number: u32) -> Ipv4Net {
     Ipv4Net::new_assert((0x0a00_0000 + (number << 10)).into(), 22)
 }
 
-impl Host {
-    fn new() -> Host {
-        Host {
+impl CountedHost {
+    fn new() -> CountedHost {
+        CountedHost {
             reconciler: Reconciler::new(MemoryKernel::default()),
             template: two_members(),
             desired: Desired::default(),
@@ -72,8 +72,8 @@ impl Host {
     }
 
     /// With a container for each network.
-    fn of_tenants(count: u32) -> Host {
-        let mut host = Host::new();
+    fn of_tenants(count: u32) -> CountedHost {
+        let mut host = CountedHost::new();
         for number in 0..count {
             host.add_tenant(number);
         }
@@ -82,8 +82,8 @@ impl Host {
     }
 
     /// With one container in all networks.
-    fn of_router(count: u32) -> (Host, NetnsRef) {
-        let mut host = Host::new();
+    fn of_router(count: u32) -> (CountedHost, NetnsRef) {
+        let mut host = CountedHost::new();
         let netns = host.reconciler.kernel().start_container("/c/router", None);
         for number in 0..count {
             host.add(number, &netns);
@@ -141,7 +141,7 @@ impl Host {
 
 /// The steps of an attach and a detach, among so many other networks.
 fn attach_and_detach(count: u32) -> [Cost; 3] {
-    let mut host = Host::of_tenants(count);
+    let mut host = CountedHost::of_tenants(count);
     host.add_tenant(1000);
     let attach = host.reconcile();
 
@@ -169,7 +169,7 @@ fn a_change_costs_as_much_among_300_networks_as_among_30() {
 #[test]
 fn a_router_that_joins_a_network_is_read_once_for_the_new_member_and_once_for_the_echo() {
     for count in [10, 100] {
-        let (mut host, router) = Host::of_router(count - 1);
+        let (mut host, router) = CountedHost::of_router(count - 1);
         assert_eq!(host.reconcile().visits.containers, 1, "as after a restart");
 
         host.add(count - 1, &router);

@@ -35,7 +35,7 @@ struct Drift {
 }
 
 /// A host's target, kept as the agent keeps it.
-struct Host {
+struct RandomHost {
     reconciler: Reconciler<MemoryKernel>,
     desired: Desired,
     owned: OwnedObjects,
@@ -63,9 +63,9 @@ fn any_step() -> impl Strategy<Value = Step> {
     })
 }
 
-impl Host {
-    fn new() -> Host {
-        Host {
+impl RandomHost {
+    fn new() -> RandomHost {
+        RandomHost {
             reconciler: Reconciler::new(kernel()),
             desired: Desired::default(),
             owned: OwnedObjects::default(),
@@ -163,7 +163,7 @@ proptest! {
     fn a_fresh_reconciler_has_nothing_to_do_after_changes_failures_and_drift(
         steps in prop::collection::vec(any_step(), 1..12),
     ) {
-        let mut host = Host::new();
+        let mut host = RandomHost::new();
         for step in &steps {
             block_on(host.run(step))?;
         }
