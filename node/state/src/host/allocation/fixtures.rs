@@ -105,7 +105,7 @@ impl TestRegion {
     }
 
     pub fn put(&mut self, name: &str, id: u64, record: MemberRecord) {
-        self.edit(name, |records| _ = records.members.insert((pn(), member(id)), record));
+        self.edit(name, |records| records.members.insert((pn(), member(id)), record));
     }
 
     pub fn remove(&mut self, name: &str, id: u64) {
@@ -113,7 +113,7 @@ impl TestRegion {
     }
 
     pub fn put_network(&mut self, name: &str, network: &str, record: NetworkRecord) {
-        self.edit(name, |records| _ = records.networks.insert(network.parse().unwrap(), record));
+        self.edit(name, |records| records.networks.insert(network.parse().unwrap(), record));
     }
 
     pub fn remove_network(&mut self, name: &str, network: &str) {
