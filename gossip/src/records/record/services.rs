@@ -35,6 +35,17 @@ impl Services {
         self.0.get(&network).and_then(|projects| projects.get(project)).into_iter().flatten()
     }
 
+    /// Each name in one network, after its project.
+    pub fn in_network(&self, network: NetworkId) -> impl Iterator<Item = (&Name, &Name)> {
+        let projects = self.0.get(&network).into_iter().flatten();
+        projects.flat_map(|(project, names)| names.iter().map(move |name| (project, name)))
+    }
+
+    /// Removes all names of a network.
+    pub fn remove_network(&mut self, network: NetworkId) {
+        self.0.remove(&network);
+    }
+
     /// Adds a name.
     pub fn insert(&mut self, network: NetworkId, project: &Name, name: &Name) {
         self.0.entry(network).or_default().entry(project.clone()).or_default().insert(name.clone());

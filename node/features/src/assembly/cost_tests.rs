@@ -7,6 +7,7 @@ use std::time::Duration;
 use gossip::id::NetworkId;
 use gossip::testing::MemoryNetwork;
 use node_agent::store::MemoryStore;
+use node_state::host::model::Inventory;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::fixtures::{agent, call, kernel};
@@ -47,10 +48,25 @@ struct ChangeCost {
 async fn cost_among(networks: usize) -> ChangeCost {
     let kernel = kernel(1);
     let agent = agent(&MemoryNetwork::new(), 1, &kernel, MemoryStore::default(), gossip::unix_ns).await;
+    // As on a host with Docker, each container is a service in the inventory.
+    let mut inventory = Inventory::default();
     for number in 0..networks {
-        let request = call(&kernel, NetworkId::random(), &format!("old{number}"));
-        agent.members.clone().attach(request).await.unwrap();
+        let mut request = call(&kernel, NetworkId::random(), &format!("old{number}"));
+        request.options.app = Some("api".parse().unwrap());
+        let (mut entry, _) = agent.members.clone().attach(request).await.unwrap();
+
+        entry.discovery.project = Some("shop".parse().unwrap());
+        for (network, project, name) in entry.record().services(entry.network) {
+            inventory.services.insert(network, project, name);
+        }
+        agent.handle.change(|local| local.change_entry(entry)).await.unwrap();
     }
+    assert_eq!(inventory.services.iter().count(), networks);
+    agent
+        .handle
+        .change(|local| local.inventories_mut().set("/run/docker.sock".into(), inventory))
+        .await
+        .unwrap();
     sleep(ROUND).await;
 
     let mut idle = u64::MAX;

@@ -191,7 +191,7 @@ fn too_many_names(entry: &Entry) -> Option<Finding> {
 /// Stopped services that do not fit into the host's record.
 fn too_many_stopped_services(state: &AgentState) -> Option<Finding> {
     let published = state.view.hosts.get(&state.here.host)?.records.host.stopped_services.iter().count();
-    let all = state.journal.host.inventories.stopped_services(state.journal.live()).iter().count();
+    let all = state.journal.host.inventories.stopped_services(&state.journal).iter().count();
     if published >= all {
         return None;
     }

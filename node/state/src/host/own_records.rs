@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use gossip::id::NetworkId;
-use gossip::record::{HostRecord, Keeper, NetworkRecord, Record};
+use gossip::record::{HostRecord, Keeper, NetworkRecord, Record, Services};
 use gossip::view::{Host, HostRecords, RecordSource, TunnelState};
-use gossip::{Liveness, View};
+use gossip::{Liveness, SharedMap, View};
 
 use super::HostState;
 use super::allocation::ChangedNetworks;
@@ -15,6 +15,8 @@ use super::model::Journal;
 #[derive(Default)]
 pub(super) struct OwnRecords {
     pub(super) journal: Arc<Journal>,
+    /// All of them, even if the host's record has no room for some.
+    stopped_services: Services,
     gossiped: Arc<View>,
     /// That view with this host's current records in place of those that it has published.
     pub(super) merged: Arc<View>,
@@ -24,7 +26,9 @@ pub(super) struct OwnRecords {
 pub(super) fn update(local: &mut HostState) -> ChangedNetworks {
     let old_journal = std::mem::replace(&mut local.own.journal, local.journal.clone());
     let old_gossiped = std::mem::replace(&mut local.own.gossiped, local.gossiped.clone());
-    let mut records = next_records(local);
+    let last = local.own_records();
+    let mut members = last.map_or_else(SharedMap::new, |last| last.members.clone());
+    let mut networks = last.map_or_else(SharedMap::new, |last| last.networks.clone());
 
     let mut changed = ChangedNetworks::default();
     for network in local.journal.networks_changed_since(&old_journal) {
@@ -37,12 +41,20 @@ pub(super) fn update(local: &mut HostState) -> ChangedNetworks {
 
             let current = change.new.filter(|new| new.entry.network == network);
             let record = current.filter(|_| local.here.limit.allows(network)).map(|new| new.record());
-            records.members.set((network, change.key.clone()), record);
+            members.set((network, change.key.clone()), record);
         }
     }
     for network in changed.listed() {
-        records.networks.set(network, network_record(local, network));
+        networks.set(network, network_record(local, network));
     }
+    update_stopped_services(local, &old_journal, &changed);
+
+    let published = local.own_host().map(|own| &own.records);
+    let mut host = host_record(local);
+    // The region's clock is published only together with other changes.
+    host.counter = published.map_or(host.counter, |published| published.host.counter);
+    let seal = published.and_then(|published| published.seal.clone());
+    let records = HostRecords { host, networks, members, seal, limit: local.here.limit.clone() };
 
     // Readers of an unchanged view have nothing to do.
     let is_same = local.own_records().is_some_and(|last| **last == records);
@@ -52,21 +64,16 @@ pub(super) fn update(local: &mut HostState) -> ChangedNetworks {
     changed
 }
 
-/// The last records of members and networks, with the current record of the host.
-fn next_records(local: &HostState) -> HostRecords {
-    let last = local.own_records();
-    let published = local.own_host().map(|own| &own.records);
+fn update_stopped_services(local: &mut HostState, old_journal: &Journal, changed: &ChangedNetworks) {
+    let journal = &local.journal;
+    let inventories = &journal.host.inventories;
+    if !Arc::ptr_eq(&journal.host, &old_journal.host) && *inventories != old_journal.host.inventories {
+        local.own.stopped_services = inventories.stopped_services(journal);
+        return;
+    }
 
-    // The region's clock is published only together with other changes.
-    let mut host = host_record(local);
-    host.counter = published.map_or(host.counter, |published| published.host.counter);
-
-    HostRecords {
-        host,
-        networks: last.map(|last| last.networks.clone()).unwrap_or_default(),
-        members: last.map(|last| last.members.clone()).unwrap_or_default(),
-        seal: published.and_then(|published| published.seal.clone()),
-        limit: local.here.limit.clone(),
+    for network in changed.listed() {
+        inventories.update_stopped_services(&mut local.own.stopped_services, journal, network);
     }
 }
 
@@ -88,7 +95,7 @@ fn view_with(local: &HostState, records: HostRecords) -> View {
     view
 }
 
-/// This host's record about itlocal.
+/// This host's record about itself.
 pub(super) fn host_record(local: &HostState) -> HostRecord {
     let journal = &local.journal;
     let relay = &local.settings.relay;
@@ -109,7 +116,7 @@ pub(super) fn host_record(local: &HostState) -> HostRecord {
     .if_fitting(|record| record.engine_down = local.is_engine_down)
     .with_version(env!("CARGO_PKG_VERSION"))
     .with_reserved(&local.reserved)
-    .with_stopped_services(&journal.host.inventories.stopped_services(journal.live()))
+    .with_stopped_services(&local.own.stopped_services)
     .within(&local.here.limit)
 }
 

@@ -9,7 +9,7 @@ use gossip::record::{HostRecord, MemberState, NetworkRecord, PublicKey, Services
 use gossip::view::HostRecords;
 use gossip::{Liveness, Timings, View};
 use netplumb::state::{NetnsRef, PrivateKey};
-use node_state::host::model::{Entry, Journal, PlacementId, RuntimeEndpoint};
+use node_state::host::model::{Entry, Inventory, Journal, PlacementId, RuntimeEndpoint};
 use node_state::host::projection::fixtures::{entry, here, view};
 use node_state::host::{EventLog, HostFacts, HostState, KernelStatus, Settings, Standing};
 use rand::rngs::StdRng;
@@ -62,7 +62,8 @@ impl RandomHost {
         match self.rng.random_range(0..12) {
             0..=1 => self.attach(),
             2..=5 => self.change_member(),
-            6 => self.change_kept_network(),
+            6 if self.rng.random() => self.change_kept_network(),
+            6 => self.change_inventory(),
             7..=8 => self.change_other_records(),
             9 => self.change_other_host(),
             10 => self.change_region(),
@@ -166,6 +167,17 @@ impl RandomHost {
             2 => kept.follow_removal(network),
             _ => _ = kept.remove(network),
         }
+    }
+
+    fn change_inventory(&mut self) {
+        let mut inventory = Inventory::default();
+        for _ in 0..self.rng.random_range(0..8) {
+            let entry = self.entry();
+            for (network, project, name) in entry.record().services(entry.network) {
+                inventory.services.insert(network, project, name);
+            }
+        }
+        self.local.inventories_mut().set("/run/docker.sock".into(), inventory);
     }
 
     fn change_other_records(&mut self) {

@@ -138,6 +138,8 @@ fn assert_records_and_disk(followers: &Followers, local: &HostState, place: &str
     let records =
         BTreeMap::from_iter(local.journal_records().into_iter().map(|record| (record.key(), record)));
     assert_eq!(followers.published, records, "{place}");
+    let stopped = local.journal.host.inventories.stopped_services(&local.journal);
+    assert_eq!(local.own_records().unwrap().host.stopped_services, stopped, "{place}");
     assert_eq!(local.journal.writes_over(followers.stored.clone()), ItemWrites::new(), "{place}");
 
     let entries = local.journal.durable().cloned().collect();

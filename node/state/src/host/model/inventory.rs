@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use gossip::record::{MemberRecord, MemberState, Services};
+use gossip::id::NetworkId;
+use gossip::record::{MemberState, Services};
 use serde::{Deserialize, Serialize};
 
-use super::Entry;
+use super::{Entry, OwnMembers};
 
 /// The labels of a container or an image.
 pub type RuntimeLabels = BTreeMap<String, String>;
@@ -60,15 +61,32 @@ impl Inventories {
 
     /// The Compose services that have a container on this host, but no ready one among `members`. Derived from the
     /// members, so that a service is published as stopped together with the release of its member.
-    pub fn stopped_services<'e>(&self, members: impl Iterator<Item = &'e Entry>) -> Services {
-        if self.0.is_empty() {
-            return Services::default();
+    pub fn stopped_services(&self, members: &OwnMembers) -> Services {
+        let services = self.0.values().flat_map(|inventory| inventory.services.iter());
+
+        let mut stopped = Services::default();
+        for network in BTreeSet::from_iter(services.map(|(network, ..)| network)) {
+            self.update_stopped_services(&mut stopped, members, network);
         }
-        let ready = members.filter(|e| e.state == MemberState::Ready);
-        let ready: Vec<(_, MemberRecord)> = ready.map(|e| (e.network, e.record())).collect();
-        let running: BTreeSet<_> =
-            ready.iter().flat_map(|(network, record)| record.services(*network)).collect();
-        let all = self.0.values().flat_map(|inventory| inventory.services.iter());
-        all.filter(|service| !running.contains(service)).collect()
+        stopped
+    }
+
+    /// Replaces those of one network.
+    pub fn update_stopped_services(&self, stopped: &mut Services, members: &OwnMembers, network: NetworkId) {
+        stopped.remove_network(network);
+        let all =
+            Vec::from_iter(self.0.values().flat_map(|inventory| inventory.services.in_network(network)));
+        if all.is_empty() {
+            return;
+        }
+
+        let ready = members.live_in(network).filter(|entry| entry.state == MemberState::Ready);
+        let ready = Vec::from_iter(ready.map(Entry::record));
+        let running = BTreeSet::from_iter(ready.iter().flat_map(|record| record.services(network)));
+        for (project, name) in all {
+            if !running.contains(&(network, project, name)) {
+                stopped.insert(network, project, name);
+            }
+        }
     }
 }
