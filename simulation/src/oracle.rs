@@ -14,7 +14,7 @@ use gossip::record::{MemberRecord, MemberState};
 use gossip::view::{Host, TunnelState};
 
 pub use self::dns::{
-    ListedMember, NameCandidate, Names, ServedNames, ZONE, check_zones, names_of, served_names,
+    Inheritance, ListedMember, NameCandidate, Names, ServedNames, ZONE, check_zones, names_of, served_names,
 };
 
 /// A member of a view that is joining or ready, on a host that has not expired.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use resolver::{Outcome, Scope, Sockets, Transport};
 use tokio::sync::watch;
 
-use crate::oracle::ListedMember;
+use crate::oracle::Inheritance;
 
 /// The name servers of one run of an agent.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub struct NameServers {
     scopes: Mutex<BTreeMap<u64, watch::Receiver<Arc<Scope>>>>,
     engine: Arc<EngineNames>,
     /// The members that the previous agent has left with the engine.
-    pub inherited: Arc<[ListedMember]>,
+    pub inherited: Arc<Inheritance>,
 }
 
 /// The names that the engine keeps until its machine reboots.
@@ -68,7 +68,7 @@ impl NameServers {
         let log = self.engine.0.lock();
         let saved =
             log.as_ref().map(|log| SavedNames::read(&log.bytes).expect("an agent has written the log"));
-        let inherited = ListedMember::all_in(&saved.unwrap_or_default()).into();
+        let inherited = Arc::new(Inheritance::new(&saved.unwrap_or_default()));
         NameServers { scopes: Mutex::default(), engine: self.engine.clone(), inherited }
     }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::SMALL_REGION;
 use super::reference_model::{Observations, Origin, lock};
-use crate::oracle::{self, ListedMember, ServedNames, live_members};
+use crate::oracle::{self, Inheritance, ListedMember, ServedNames, live_members};
 use crate::trace::{Fingerprint, Trace};
 
 /// Observes the agent of `host` on every state change until it exits. Large regions are sampled once a second,
@@ -24,7 +24,7 @@ use crate::trace::{Fingerprint, Trace};
 pub(super) async fn observe(
     host: String,
     mut states: watch::Receiver<AgentState>,
-    inherited: Arc<[ListedMember]>,
+    inheritance: Arc<Inheritance>,
     trace: Trace,
     observations: Arc<Mutex<Observations>>,
 ) {
@@ -55,6 +55,7 @@ pub(super) async fn observe(
         for network in before.union(&suspected) {
             lock(&observations).last_suspicion.insert((host.clone(), *network), Instant::now());
         }
+        let inherited = inheritance.remaining(&state.view);
         let is_large = state.view.hosts.len() > SMALL_REGION;
         served.update(&state.zones, is_large);
         let current = fingerprint(&state.view, &served);
@@ -96,7 +97,7 @@ fn check_zones(
     observations: &Mutex<Observations>,
 ) {
     let fingerprint = with_members(&state.view, current);
-    let follows_view = !inherited.iter().any(|member| member.is_unheard(&state.view));
+    let follows_view = inherited.is_empty();
     if follows_view && lock(observations).checked_views.contains(&fingerprint) {
         return;
     }

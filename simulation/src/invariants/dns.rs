@@ -31,7 +31,7 @@ pub fn check_served_names(cluster: &mut Cluster) -> anyhow::Result<()> {
         }
         let mut served = ServedNames::default();
         served.update(&now.zones, false);
-        check_zones(now, &cluster.hosts[number].name_servers.inherited, &served)
+        check_zones(now, &cluster.hosts[number].name_servers.inherited.remaining(&now.view), &served)
     })?;
     cluster.checked_zones = cluster.agents().map(|(number, _, now)| (number, now)).collect();
     Ok(())

@@ -13,6 +13,7 @@ use gossip::{SharedMap, View};
 use node::agent::AgentState;
 use node::dns::SavedNames;
 use node::host::projection::host_of_member;
+use parking_lot::Mutex;
 use resolver::{Preference, Zone};
 
 use super::{Reach, address_holders, live_members, reach};
@@ -72,7 +73,7 @@ pub fn served_names(zone: &Zone) -> Names {
     zone.names().into_iter().map(|named| (named.name, named.addresses.into_iter().collect())).collect()
 }
 
-/// Checks that an agent serves exactly the names derived from its view, and from the members that it has `inherited` from
+/// Checks that an agent serves exactly the names derived from its view, and from the members that remain `inherited` from
 /// the previous agent.
 pub fn check_zones(
     state: &AgentState,
@@ -133,9 +134,27 @@ pub struct ListedMember {
     rank: NameRank,
 }
 
+/// The members that the previous agent has left to this one.
+#[derive(Default)]
+pub struct Inheritance(Mutex<Vec<ListedMember>>);
+
+impl Inheritance {
+    pub fn new(saved: &SavedNames) -> Inheritance {
+        Inheritance(Mutex::new(ListedMember::all_in(saved)))
+    }
+
+    /// Those whose hosts have not been heard of, neither in this view nor in an earlier one. A view can become incomplete
+    /// again, and forget a host.
+    pub fn remaining(&self, view: &View) -> Vec<ListedMember> {
+        let mut members = self.0.lock();
+        members.retain(|member| member.is_unheard(view));
+        members.clone()
+    }
+}
+
 impl ListedMember {
     /// The members in the names that an agent has saved.
-    pub fn all_in(saved: &SavedNames) -> Vec<ListedMember> {
+    fn all_in(saved: &SavedNames) -> Vec<ListedMember> {
         let mut listed = Vec::new();
         for (network, member) in saved.members() {
             listed.push(ListedMember {
@@ -169,7 +188,7 @@ impl ListedMember {
     }
 
     /// Whether the view has nothing newer about its host than what was on disk.
-    pub fn is_unheard(&self, view: &View) -> bool {
+    fn is_unheard(&self, view: &View) -> bool {
         match view.hosts.get(&self.host) {
             Some(host) => host.source == RecordSource::Disk && !view.removed_hosts.contains_key(&self.host),
             None => !view.complete,
@@ -229,12 +248,11 @@ fn names_of_view(
     }
 
     // For a host that has not been heard of, the inherited members replace those from disk.
-    let unheard = Vec::from_iter(inherited.iter().filter(|member| member.is_unheard(view)));
-    let replaced = BTreeSet::from_iter(unheard.iter().map(|member| (member.network, &member.host)));
+    let replaced = BTreeSet::from_iter(inherited.iter().map(|member| (member.network, &member.host)));
     let mut listed = listed_members(&candidates);
     listed.retain(|member| !replaced.contains(&(member.network, &member.host)));
 
-    for member in unheard {
+    for member in inherited {
         let holder = holders.get(&(member.network, member.address));
         let is_free = holder.is_none_or(|holder| replaced.contains(&(member.network, holder.host)));
         let reach = member.reach_in(view);
