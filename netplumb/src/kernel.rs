@@ -17,6 +17,9 @@ use crate::model::sockets::{Listener, ServedConnection, UsedPorts};
 use crate::model::state::{NetnsRef, OwnedMember, OwnedObjects, PrivateKey, PublicKey};
 use crate::model::tables::DeniedPackets;
 
+/// The other ends of one container's connections, or why they cannot be listed.
+pub type ConnectedPeers = Result<BTreeSet<IpAddr>, Error>;
+
 /// A host's kernel.
 pub trait Kernel: Send + Sync + 'static {
     /// Checks that the host supports everything a member needs. Changes nothing.
@@ -139,11 +142,11 @@ pub trait Kernel: Send + Sync + 'static {
         std::future::ready(None)
     }
 
-    /// The other ends of a container's TCP connections. A stable address counts as the member behind it.
+    /// The other ends of each container's TCP connections, in the same order. A stable address counts as the member behind it.
     fn connected_peers(
         &self,
-        netns: &NetnsRef,
-    ) -> impl Future<Output = Result<BTreeSet<IpAddr>, Error>> + Send;
+        containers: Vec<NetnsRef>,
+    ) -> impl Future<Output = Result<Vec<ConnectedPeers>, Error>> + Send;
 
     /// Aborts a container's TCP connections with these [peers](Kernel::connected_peers).
     fn abort_connections(
@@ -189,9 +192,9 @@ impl<K: Kernel> Kernel for Arc<K> {
 
     fn connected_peers(
         &self,
-        netns: &NetnsRef,
-    ) -> impl Future<Output = Result<BTreeSet<IpAddr>, Error>> + Send {
-        (**self).connected_peers(netns)
+        containers: Vec<NetnsRef>,
+    ) -> impl Future<Output = Result<Vec<ConnectedPeers>, Error>> + Send {
+        (**self).connected_peers(containers)
     }
 
     fn abort_connections(

@@ -14,8 +14,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::Error;
 use crate::kernel::{
-    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, NetnsSource, Problem,
-    Traffic, TunnelProbe, TunnelReply,
+    ConnectedPeers, Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location,
+    NetnsSource, Problem, Traffic, TunnelProbe, TunnelReply,
 };
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwork};
 use crate::model::op::{ContainerChange, Op};
@@ -453,8 +453,8 @@ impl Kernel for MemoryKernel {
         self.with_sockets(netns, |sockets| sockets.served_connections.clone())
     }
 
-    async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {
-        self.with_sockets(netns, |sockets| sockets.peers.clone())
+    async fn connected_peers(&self, containers: Vec<NetnsRef>) -> Result<Vec<ConnectedPeers>, Error> {
+        Ok(containers.iter().map(|netns| self.with_sockets(netns, |sockets| sockets.peers.clone())).collect())
     }
 
     async fn abort_connections(&self, netns: &NetnsRef, peers: &BTreeSet<IpAddr>) -> Result<(), Error> {

@@ -56,8 +56,8 @@ use super::{peers, traffic};
 use crate::engine::EngineClient;
 use crate::error::Error;
 use crate::kernel::{
-    Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location, MemberName,
-    NetnsSource, Problem, Traffic, TunnelProbe, TunnelReply,
+    ConnectedPeers, Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location,
+    MemberName, NetnsSource, Problem, Traffic, TunnelProbe, TunnelReply,
 };
 use crate::limits;
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, TAP};
@@ -206,6 +206,10 @@ impl NetlinkKernel {
             },
         }
     }
+}
+
+fn connected_peers(netns: &NetnsRef) -> ConnectedPeers {
+    netns.enter(peers::connected)?.map_err(|error| Error::kernel("list a container's sockets", error))
 }
 
 impl Kernel for NetlinkKernel {
@@ -357,8 +361,9 @@ impl Kernel for NetlinkKernel {
         Some(UsedPorts { tcp, udp })
     }
 
-    async fn connected_peers(&self, netns: &NetnsRef) -> Result<BTreeSet<IpAddr>, Error> {
-        self.in_container(netns, "list a container's sockets", peers::connected).await
+    async fn connected_peers(&self, containers: Vec<NetnsRef>) -> Result<Vec<ConnectedPeers>, Error> {
+        // Starting a thread for each container would cost as much as listing its sockets.
+        self.blocking(move |_| Ok(containers.iter().map(connected_peers).collect())).await
     }
 
     async fn abort_connections(&self, netns: &NetnsRef, peers: &BTreeSet<IpAddr>) -> Result<(), Error> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use gossip::View;
 use gossip::id::{MemberId, NetworkId};
 use gossip::record::MemberState;
-use netplumb::kernel::Kernel;
+use netplumb::kernel::{ConnectedPeers, Kernel};
 use node_agent::{AgentState, Handle, Registry, TICK, interval};
 use node_state::error::Error;
 use node_state::finding::Finding;
@@ -180,8 +180,9 @@ async fn follow<K: Kernel>(
 
         let members = shrunk.into_iter().flat_map(|network| state.journal.in_network(network));
         let ready = members.filter(|member| member.is_active() && member.entry.state == MemberState::Ready);
-        for entry in Vec::from_iter(ready.map(|member| &member.entry)) {
-            let mut peers = match kernel.connected_peers(&entry.netns).await {
+        let entries = Vec::from_iter(ready.map(|member| &member.entry));
+        for (entry, peers) in entries.iter().zip(connected_peers(&*kernel, &entries).await) {
+            let mut peers = match peers {
                 Ok(peers) => peers,
                 Err(error) => {
                     if kernel.netns_exists(&entry.netns, entry.inode).await {
@@ -204,6 +205,16 @@ async fn follow<K: Kernel>(
         }
         sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
     }
+}
+
+async fn connected_peers(kernel: &impl Kernel, entries: &[&Entry]) -> Vec<ConnectedPeers> {
+    if entries.is_empty() {
+        return Vec::new();
+    }
+
+    let containers = entries.iter().map(|entry| entry.netns.clone()).collect();
+    let listed = kernel.connected_peers(containers).await;
+    listed.inspect_err(|error| tracing::warn!("cannot list connections: {error}")).unwrap_or_default()
 }
 
 fn finding(entry: &Entry, error: &netplumb::Error) -> Finding {
