@@ -55,6 +55,9 @@ fn any_host_changes_and_removes_a_network() {
         }
     });
     wait_for(&hosts, "/forward", json!(true));
+    // A creation that has not reached the removing host yet outlasts the removal. A later setting shows that it has.
+    call(&hosts[1], "PATCH /v1/networks/project", json!({ "forward": false }), 200);
+    wait_for(&hosts, "/forward", json!(false));
     call(&hosts[0], "DELETE /v1/networks/project", json!({}), 204);
     wait_for(&hosts, "/status", json!(404));
 
