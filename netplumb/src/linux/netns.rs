@@ -25,7 +25,7 @@ const CURRENT: &str = "/proc/thread-self/ns/net";
 
 /// Sysctls that our namespaces must not inherit from the host, by path below `/proc/sys/net`. A missing file
 /// means that the kernel lacks the feature.
-const SYSCTLS: [(&str, &str); 10] = [
+const SYSCTLS: [(&str, &str); 11] = [
     // Disable IPv6, or every link would send neighbour discovery and MLD packets across the network.
     ("ipv6/conf/all/disable_ipv6", "1"),
     ("ipv6/conf/default/disable_ipv6", "1"),
@@ -36,6 +36,8 @@ const SYSCTLS: [(&str, &str); 10] = [
     // A new address is added before the old one is removed, and must survive that removal.
     ("ipv4/conf/all/promote_secondaries", "1"),
     ("ipv4/conf/default/promote_secondaries", "1"),
+    // ICMP errors answer tunnel probes. Older kernels have one budget for them, which any container can spend.
+    ("ipv4/icmp_ratemask", "0"),
     ("bridge/bridge-nf-call-iptables", "0"),
     ("bridge/bridge-nf-call-ip6tables", "0"),
     ("bridge/bridge-nf-call-arptables", "0"),
