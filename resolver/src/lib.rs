@@ -44,4 +44,5 @@ pub use stable::StableZone;
 pub use upstreams::{ServerList, system_upstreams, watch_upstreams};
 pub use zone::{
     MutableZone, NamedAddresses, Preference, PublishedPort, TxtRecord, Zone, ZoneError, ZoneMember,
+    avoids_bad_lines,
 };

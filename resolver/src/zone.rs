@@ -33,7 +33,7 @@ pub struct ZoneMember {
     pub dotted_names: Vec<String>,
     /// The Compose project. See [`Scope::in_project`](crate::Scope::in_project).
     pub project: Option<String>,
-    /// Each name lists only those of its members that have the highest preference.
+    /// Each name lists only those of its members that have the highest preference, except as [`avoids_bad_lines`] says.
     pub preference: Preference,
     /// The process type, such as `web`.
     pub process_type: String,
@@ -58,10 +58,17 @@ pub enum Preference {
     Blocked,
     /// Its health check is failing, or it is leaving.
     Unhealthy,
+    /// The line to its host loses packets, or keeps failing.
+    BadLine,
     /// It was healthy when its agent fell silent, and its host still answers.
     WithoutAgent,
     /// Nothing is known against it.
     Normal,
+}
+
+/// Whether the replicas on bad lines get no calls. At most half are left out, because the rest might not bear the load.
+pub fn avoids_bad_lines(on_bad_lines: usize, better: usize) -> bool {
+    on_bad_lines <= better
 }
 
 /// Error from building a zone or a scope.

@@ -5,7 +5,8 @@ use super::records::{RecordSet, TxtRecord};
 use super::reverse::ReverseZone;
 use super::srv::{SrvRecordSet, SrvTarget};
 use super::{
-    NameRecords, NetworkName, Zone, ZoneError, ZoneMember, dotted_key, parse_suffix, project_prefix,
+    NameRecords, NetworkName, Preference, Zone, ZoneError, ZoneMember, avoids_bad_lines, dotted_key,
+    parse_suffix, project_prefix,
 };
 use crate::message::name::{self, Labels, Suffix};
 use ipnet::Ipv4Net;
@@ -291,12 +292,28 @@ impl MutableZone {
         let mut content = NameContent { is_unlisted, network: self.name.as_ref(), ..NameContent::default() };
         let uses = uses.iter().filter(|(_, name_use)| *name_use != NameUse::Parent);
         let uses = uses.filter_map(|(address, name_use)| Some((self.members.get(address)?, *name_use)));
-        let highest = uses.clone().map(|(names, _)| names.member.preference).max();
-        for (names, name_use) in uses.filter(|(names, _)| Some(names.member.preference) == highest) {
+        let listed = listed_preferences(uses.clone().map(|(names, _)| &names.member));
+        for (names, name_use) in uses.filter(|(names, _)| listed.contains(&names.member.preference)) {
             content.add(labels, names, name_use);
         }
         content.encode(self.ttl_s, self.name.as_ref().map_or(&self.suffix, |name| &name.suffix))
     }
+}
+
+/// The preferences that a name lists. A member with several uses of the name comes several times in a row.
+fn listed_preferences<'m>(members: impl Iterator<Item = &'m ZoneMember> + Clone) -> [Preference; 2] {
+    let highest = members.clone().map(|member| member.preference).max().unwrap_or(Preference::Normal);
+
+    let mut on_bad_lines = 0;
+    let mut better = 0;
+    let mut previous = None;
+    for member in members {
+        if previous.replace(member.address) != Some(member.address) {
+            on_bad_lines += usize::from(member.preference == Preference::BadLine);
+            better += usize::from(member.preference == highest);
+        }
+    }
+    if avoids_bad_lines(on_bad_lines, better) { [highest; 2] } else { [highest, Preference::BadLine] }
 }
 
 /// Labels and port of a service's target.
