@@ -2,5 +2,6 @@
 
 pub mod calendar;
 pub mod chaos;
+pub mod flapping;
 pub mod sabotage;
 pub mod victim;

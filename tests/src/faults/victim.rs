@@ -2,12 +2,14 @@
 //!
 //! The victim runs the only `db`, and one of two `web`. `stable-db` and `stable-web` are the same with stable addresses.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::flapping::FlappingLink;
 use crate::clients::traffic::Echo;
-use crate::host::GOSSIP_PORT;
+use crate::host::{GOSSIP_PORT, lock};
 use crate::wait::{eventually, patience, pause, seconds, want};
 use crate::workloads::calls::{CALL_PORT, Caller};
 use crate::{Attached, Container, Host, Lab, lab};
@@ -33,6 +35,10 @@ pub enum VictimFault {
     PulledCable,
     /// Its engine gets SIGSTOP.
     HungEngine,
+    /// It loses this percentage of its packets in each direction.
+    Loss(u8),
+    /// Its link is down for three seconds of every five.
+    Flapping,
 }
 
 /// A member of the network `shop` that answers calls with `APP-on-HOST`.
@@ -57,6 +63,7 @@ impl CalledApp {
 
 /// Five hosts with the product's timers.
 pub struct VictimRegion {
+    flapping: Mutex<Option<FlappingLink>>,
     /// The caller.
     pub client: CalledApp,
     /// The only `db`.
@@ -92,8 +99,16 @@ impl VictimRegion {
             others.push(CalledApp::start(host, "stable-web", &["--balance", "always"]));
         }
 
-        let region =
-            VictimRegion { client, db, _others: others, near, victim, spare, bystanders: [fourth, fifth] };
+        let region = VictimRegion {
+            flapping: Mutex::default(),
+            client,
+            db,
+            _others: others,
+            near,
+            victim,
+            spare,
+            bystanders: [fourth, fifth],
+        };
         region.wait_until_healthy();
         region
     }
@@ -138,6 +153,8 @@ impl VictimRegion {
                 let engine = self.victim.engine_pid().and_then(Pid::from_raw).expect("the engine runs");
                 kill_process(engine, Signal::STOP).expect("the engine is ours");
             }
+            VictimFault::Loss(percent) => self.victim.lose_packets(percent),
+            VictimFault::Flapping => *lock(&self.flapping) = Some(FlappingLink::start(&self.victim)),
         }
     }
 
@@ -155,6 +172,8 @@ impl VictimRegion {
             }
             VictimFault::PulledCable => self.victim.heal(),
             VictimFault::HungEngine => {}
+            VictimFault::Loss(_) => self.victim.repair_cable(),
+            VictimFault::Flapping => *lock(&self.flapping) = None,
         }
     }
 

@@ -20,7 +20,50 @@ fn add_address(netns: &Netns, address: IpAddr) {
     netns.run(&format!("ip address add {address}{options}"));
 }
 
+/// The switch's end of a host's cable.
+pub(crate) struct SwitchPort {
+    switch: Netns,
+    name: String,
+}
+
+impl SwitchPort {
+    /// Sets it `up` or `down`.
+    pub(crate) fn set(&self, state: &str) {
+        self.switch.run(&format!("ip link set {} {state}", self.name));
+    }
+}
+
+/// Drops packets as they arrive, so that their sender gets no error.
+fn drop_arrivals(netns: &Netns, device: &str, packets: &str) {
+    let chain =
+        format!("chain in {{ type filter hook ingress device {device} priority 0 ; {packets} drop ; }}");
+    netns.run(&format!("nft table netdev loss_{device} {{ {chain} ; }}"));
+}
+
 impl Host {
+    pub(crate) fn switch_port(&self) -> SwitchPort {
+        SwitchPort { switch: self.site.underlay.clone(), name: format!("p{}", self.number) }
+    }
+
+    /// Makes the cable lose this percentage of the packets in each direction.
+    pub fn lose_packets(&self, percent: u8) {
+        self.drop_on_cable(&format!("numgen random mod 100 < {percent}"));
+    }
+
+    /// Makes the cable drop the packets that match this expression of nftables, in both directions.
+    pub fn drop_on_cable(&self, packets: &str) {
+        let port = self.switch_port();
+        drop_arrivals(&port.switch, &port.name, packets);
+        drop_arrivals(&self.netns, "eth0", packets);
+    }
+
+    /// Makes the cable carry all packets again.
+    pub fn repair_cable(&self) {
+        let port = self.switch_port();
+        port.switch.run(&format!("nft delete table netdev loss_{}", port.name));
+        self.netns.run("nft delete table netdev loss_eth0");
+    }
+
     /// Replaces the host's underlay address. The agent uses the new one at its next start.
     pub fn renumber(&mut self, number: u8) {
         let old = std::mem::replace(&mut self.address, self.site.address(number));
@@ -54,7 +97,7 @@ impl Host {
 
     /// Disconnects the host from the underlay.
     pub fn cut(&self) {
-        self.site.underlay.run(&format!("ip link set p{} down", self.number));
+        self.switch_port().set("down");
     }
 
     /// Kills the agent and pulls the cable. With a cable, its containers would still answer and keep their names.
@@ -65,7 +108,7 @@ impl Host {
 
     /// Reconnects the host to the underlay.
     pub fn heal(&self) {
-        self.site.underlay.run(&format!("ip link set p{} up", self.number));
+        self.switch_port().set("up");
     }
 
     /// Drops all packets from another host.
