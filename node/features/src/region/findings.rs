@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use gossip::id::{HostId, NetworkId};
 use gossip::liveness::Liveness;
@@ -12,7 +13,7 @@ use node_agent::AgentState;
 use node_state::config::Config;
 use node_state::finding::{Finding, Impact};
 use node_state::host::projection::LocalHost;
-use node_state::text::{allow_udp, count, duration};
+use node_state::text::{allow_udp, count, duration, some_names};
 use tokio::time::Instant;
 
 use super::revocation::RETURN;
@@ -22,6 +23,10 @@ use crate::paths::plan::tcp_port;
 const LOST_HOSTS_MAX: usize = 8;
 /// How many silent hosts are reported at a time.
 const SILENT_NAMED_MAX: usize = 10;
+/// Hosts that die within this time of each other probably share a cause, such as the way to their zone.
+const TOGETHER: Duration = Duration::from_secs(10);
+const TOGETHER_FIX: &str = "check the network and the power that these hosts share, and do not remove them yet: if they are \
+                            only cut off, their containers still run";
 const MOVED: &str = "if this host has moved to another network, or the others have new addresses, run \
                      `warren up --via ADDRESS`, with the public address of another host";
 
@@ -167,6 +172,15 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
             continue;
         }
 
+        if let Some(others) = companions(view, id, host) {
+            let what = format!("{what}. It fell silent together with {others}");
+            findings.push(
+                Finding::problem("host-dead", Impact::Containers, id, what, TOGETHER_FIX)
+                    .follows_from_silence(),
+            );
+            continue;
+        }
+
         let remove = format!("release its addresses and ordinals with `warren hosts rm {id}`");
         let fix = match host.relay_addresses().first() {
             Some(address) => format!(
@@ -189,6 +203,21 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
         findings.push(finding);
     }
     findings
+}
+
+/// The names of the hosts that have died together with this one. None if there are none, or once it has expired.
+fn companions(view: &View, id: &HostId, host: &Host) -> Option<String> {
+    let since = host.down_since.filter(|_| host.liveness == Liveness::Dead)?;
+
+    let mut names = Vec::new();
+    for (other_id, other) in view.remaining_hosts() {
+        let is_close = other.down_since.is_some_and(|at| at < since + TOGETHER && since < at + TOGETHER);
+        if other_id != id && is_close && !other.records.host.ephemeral && other.tunnel != TunnelState::Answers
+        {
+            names.push(other_id);
+        }
+    }
+    (!names.is_empty()).then(|| some_names(names))
 }
 
 /// It has no repair, because `hosts rm` would cut off containers that work.
@@ -222,6 +251,12 @@ fn silent_hosts(state: &AgentState, now: Instant) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, time) in outages.into_iter().take(SILENT_NAMED_MAX) {
         let what = format!("host {id} has not responded for {time}");
+        if let Some(others) = view.hosts.get(id).and_then(|host| companions(view, id, host)) {
+            let what = format!("{what}. It fell silent together with {others}");
+            findings.push(Finding::warning("host-silent", id, what, TOGETHER_FIX).only_as_fallback());
+            continue;
+        }
+
         let command = format!("warren hosts rm {id}");
         let fix =
             format!("start its agent, or check the way to it; only if it is gone for good, run `{command}`");
@@ -235,8 +270,6 @@ fn silent_hosts(state: &AgentState, now: Instant) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use node_state::host::projection::fixtures::{self, entry, view};
 
     use super::*;
@@ -268,5 +301,26 @@ mod tests {
         ] {
             assert_eq!(problems(own, standing, theirs, cut_off), [], "{own} {standing:?} {theirs} {cut_off}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hosts_that_die_together_are_not_to_be_removed_soon() {
+        let members = [1, 2, 3, 4].map(|n| entry(n, MemberState::Ready));
+        let networks = BTreeSet::from([members[0].network]);
+        let mut hosts = view(&[
+            ("a", Liveness::Alive, &members[..1]),
+            ("b", Liveness::Dead, &members[1..2]),
+            ("c", Liveness::Dead, &members[2..3]),
+            ("d", Liveness::Dead, &members[3..]),
+        ]);
+        let later = Instant::now() + Duration::from_secs(60);
+        hosts.hosts[&"d".parse::<HostId>().unwrap()].down_since = Some(later);
+
+        let [b, c, d] = &dead_hosts(&fixtures::here(), &hosts, &networks, later)[..] else {
+            panic!("three are dead")
+        };
+        assert!(b.what.ends_with("together with c") && c.what.ends_with("together with b"), "{b:?} {c:?}");
+        assert!(b.repair.is_none() && !b.message.contains("hosts rm"), "{b:?}");
+        assert_eq!(d.repair.as_ref().unwrap().command, "warren hosts rm d");
     }
 }
