@@ -112,6 +112,7 @@ pub fn are_equal(one: &View, other: &View) -> bool {
         a_id == b_id
             && Arc::ptr_eq(&a.records, &b.records)
             && a.tunnel == b.tunnel
+            && a.line == b.line
             && (a.generation, a.liveness, a.down_since) == (b.generation, b.liveness, b.down_since)
     };
     one.hosts.len() == other.hosts.len()

@@ -118,6 +118,15 @@ pub enum TunnelState {
     Silent,
 }
 
+/// What probes have found wrong with a tunnel that answers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LineFaults {
+    /// Whether the line loses packets or keeps failing, while those to other hosts do not.
+    pub is_bad: bool,
+    /// The networks in which no packets pass.
+    pub silent_networks: BTreeSet<NetworkId>,
+}
+
 /// One host. Equality ignores `source`, because other agents may have received the same records another way.
 #[derive(Debug, Clone)]
 pub struct Host {
@@ -133,6 +142,8 @@ pub struct Host {
     pub down_since: Option<Instant>,
     /// Gossip leaves this unknown. The agent fills it in from its probes.
     pub tunnel: TunnelState,
+    /// The agent fills these in too. None if there are none.
+    pub line: Option<Arc<LineFaults>>,
     /// How this version of the records arrived.
     pub source: RecordSource,
     /// Its records. Views share them until they change.
@@ -143,6 +154,16 @@ impl Host {
     /// Whether its members are peers in this host's kernel. They outlast its expiry while its tunnel is still probed.
     pub fn has_datapath(&self) -> bool {
         self.liveness != Liveness::Expired || self.tunnel != TunnelState::Unknown
+    }
+
+    /// Whether calls avoid it because of [its line](LineFaults::is_bad).
+    pub fn has_bad_line(&self) -> bool {
+        self.line.as_ref().is_some_and(|line| line.is_bad)
+    }
+
+    /// Whether no packets reach it in this network, although they do in others.
+    pub fn is_silent_in(&self, network: NetworkId) -> bool {
+        self.line.as_ref().is_some_and(|line| line.silent_networks.contains(&network))
     }
 
     /// Whether its agent has announced a restart, and the next one has published nothing yet. That agent answers
@@ -215,6 +236,7 @@ impl PartialEq for Host {
         (self.generation, self.version, self.address, self.liveness, self.down_since)
             == (other.generation, other.version, other.address, other.liveness, other.down_since)
             && self.tunnel == other.tunnel
+            && self.line == other.line
             && (Arc::ptr_eq(&self.records, &other.records) || self.records == other.records)
     }
 }

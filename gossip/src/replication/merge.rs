@@ -461,6 +461,7 @@ impl ViewBuilder {
             liveness: if is_own { Liveness::Alive } else { track.tracker.liveness() },
             down_since: if is_own { None } else { track.tracker.down_since() },
             tunnel: TunnelState::Unknown,
+            line: None,
             source: accepted.source,
             records: accepted.records.clone(),
         };

@@ -82,6 +82,7 @@ fn networks_of_suspects(view: &View) -> BTreeSet<NetworkId> {
     // A probe that was lost during a fault may end after it.
     let suspects = view.hosts.values().filter(|host| {
         host.liveness == Liveness::Suspect
+            || host.line.is_some()
             || (host.liveness == Liveness::Alive && host.tunnel == TunnelState::Silent)
     });
     suspects.flat_map(|host| host.records.members.keys()).map(|(network, _)| *network).collect()
@@ -175,6 +176,9 @@ fn fingerprint(view: &View, served: &ServedNames) -> u64 {
         fingerprint.add_number(host.version);
         fingerprint.add_number(host.liveness as u64);
         fingerprint.add_number(host.tunnel as u64);
+        if let Some(line) = &host.line {
+            fingerprint.add(format!("{line:?}").as_bytes());
+        }
     }
     served.fingerprints().for_each(|zone| fingerprint.add_number(zone));
     fingerprint.0
@@ -185,6 +189,7 @@ fn describe(state: &AgentState, fingerprint: u64) -> String {
     let mut down = Vec::new();
     for (id, host) in &view.hosts {
         let tunnel = match host.tunnel {
+            TunnelState::Unknown if host.has_bad_line() => " on a bad line",
             TunnelState::Unknown if host.liveness == Liveness::Alive => continue,
             TunnelState::Unknown => "",
             TunnelState::Answers => " and answering",

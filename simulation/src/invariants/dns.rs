@@ -70,6 +70,7 @@ pub fn check_names_of_members(cluster: &Cluster) -> anyhow::Result<()> {
                     id,
                     record,
                     reach,
+                    has_bad_line: false,
                     holds_address: true,
                 });
             }
@@ -106,7 +107,16 @@ fn candidates<'c>(
             HostState::Running(_) => Reach::Normal,
             _ => reach(&state.view, &host.id),
         };
-        candidates.push(NameCandidate { network, host: &host.id, id, record, reach, holds_address: true });
+        let has_bad_line = state.view.hosts.get(&host.id).is_some_and(|seen| seen.has_bad_line());
+        candidates.push(NameCandidate {
+            network,
+            host: &host.id,
+            id,
+            record,
+            reach,
+            has_bad_line,
+            holds_address: true,
+        });
     }
     candidates
 }

@@ -98,14 +98,16 @@ pub struct NameCandidate<'r> {
     pub record: &'r MemberRecord,
     /// A drained host counts as down.
     pub reach: Reach,
+    pub has_bad_line: bool,
     pub holds_address: bool,
 }
 
-/// A name leads to those of its members that have the best rank.
+/// A name leads to those of its members that have the best rank, and to those on bad lines if they are more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NameRank {
     Blocked,
     Unfit,
+    BadLine,
     WithoutAgent,
     Fit,
 }
@@ -224,7 +226,8 @@ impl NameCandidate<'_> {
     }
 
     fn rank(&self) -> NameRank {
-        NameRank::of(self.reach, self.is_leaving() || self.record.discovery.unhealthy)
+        let rank = NameRank::of(self.reach, self.is_leaving() || self.record.discovery.unhealthy);
+        if self.has_bad_line { rank.min(NameRank::BadLine) } else { rank }
     }
 }
 
@@ -236,13 +239,19 @@ fn names_of_view(
     let holders = address_holders(view, &wanted);
     let mut candidates = Vec::new();
     for member in live_members(view).filter(|member| wanted(&member.network)) {
-        let is_drained = view.hosts[member.host].records.host.draining;
+        let host = &view.hosts[member.host];
+        let best_reach = match &host.line {
+            _ if host.records.host.draining => Reach::Down,
+            Some(line) if line.silent_networks.contains(&member.network) => Reach::Blocked,
+            _ => Reach::Normal,
+        };
         candidates.push(NameCandidate {
             network: member.network,
             host: member.host,
             id: member.id,
             record: member.record,
-            reach: if is_drained { Reach::Down } else { reach(view, member.host) },
+            reach: reach(view, member.host).min(best_reach),
+            has_bad_line: host.has_bad_line(),
             holds_address: holders[&(member.network, member.record.address)].id == member.id,
         });
     }
@@ -312,8 +321,19 @@ fn names_of_listed(members: &[ListedMember]) -> BTreeMap<NetworkId, Names> {
         add_names(all.entry(member.network).or_default().entry(member.rank).or_default(), member);
     }
 
+    all.into_iter().map(|(network, ranks)| (network, best_names(&ranks))).collect()
+}
+
+fn best_names(ranks: &BTreeMap<NameRank, Names>) -> Names {
     // The names of a better rank replace those of a worse one.
-    all.into_iter().map(|(network, ranks)| (network, ranks.into_values().flatten().collect())).collect()
+    let mut names = Names::from_iter(ranks.values().flatten().map(|(name, all)| (name.clone(), all.clone())));
+    for (name, on_bad_lines) in ranks.get(&NameRank::BadLine).into_iter().flatten() {
+        let best = names.entry(name.clone()).or_default();
+        if on_bad_lines.len() > best.len() {
+            best.extend(on_bad_lines);
+        }
+    }
+    names
 }
 
 /// The oldest claimant of an ordinal has its name, until it leaves or loses its agent, and another one takes over. A takeover

@@ -154,6 +154,7 @@ fn region(networks: &[NetworkId]) -> View {
             liveness: Liveness::Alive,
             down_since: None,
             tunnel: gossip::view::TunnelState::Unknown,
+            line: None,
             source: RecordSource::Push,
             records: Arc::new(records),
         };

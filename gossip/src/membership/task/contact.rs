@@ -314,6 +314,7 @@ mod tests {
                 liveness,
                 down_since,
                 tunnel: crate::view::TunnelState::Unknown,
+                line: None,
                 source: RecordSource::Gossip,
                 records: Arc::new(records),
             };

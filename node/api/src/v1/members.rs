@@ -174,7 +174,7 @@ pub(crate) async fn list(
             member: member.clone(),
             host: host.clone(),
             liveness: standing.as_str().into(),
-            reach: state.view.hosts.get(host).map(|host| HostReach::of(&state.view, host)),
+            reach: state.view.hosts.get(host).map(|host| HostReach::in_network(&state.view, host, *network)),
             draining: state.view.hosts.get(host).is_some_and(|h| h.records.host.draining),
             network: *network,
             network_name: ledger.networks.written(*network).name().cloned(),

@@ -10,6 +10,7 @@ use gossip::record::{MemberRecord, MemberState, NetworkRecord};
 use node_state::host::allocation::{Ledger, MemberKey};
 use node_state::host::model::RuntimeLabels;
 use node_state::host::projection::{HostReach, Readiness};
+use resolver::{Preference, avoids_bad_lines};
 
 use super::description::{ContainerDescription, HealthStatus, Withholding};
 use super::sources::{LabelSource, SourceFault};
@@ -71,6 +72,7 @@ struct CatalogMember<'a> {
     record: &'a MemberRecord,
     readiness: Readiness,
     reach: HostReach,
+    has_bad_line: bool,
     containers: &'a [Arc<ContainerDescription>],
 }
 
@@ -147,7 +149,8 @@ impl Listing {
                     key: MemberKey::new(id, *network, member),
                     record,
                     readiness: Readiness::of(view, host, record),
-                    reach: HostReach::of(view, host),
+                    reach: HostReach::in_network(view, host, *network),
+                    has_bad_line: host.has_bad_line(),
                     containers: description.map_or(&[], |description| &description.containers),
                 });
             }
@@ -273,12 +276,30 @@ impl CatalogMember<'_> {
 
     /// Whether a replica with the same routes is more likely to answer. Each host may have its own routes for one app.
     fn has_better_replica(&self, all: &[CatalogMember<'_>]) -> bool {
-        if self.reach == HostReach::Normal {
+        let own = self.preference();
+        if own == Preference::Normal {
             return false;
         }
 
-        let mut better = all.iter().filter(|member| member.reach > self.reach && member.is_routed());
-        better.any(|member| member.is_replica_of(self) && self.routes().is_subset(&member.routes()))
+        let mut better = 0;
+        let mut on_bad_lines = 0;
+        for member in all.iter().filter(|member| member.is_routed() && member.is_replica_of(self)) {
+            if self.routes().is_subset(&member.routes()) {
+                better += usize::from(member.preference() > own);
+                on_bad_lines += usize::from(member.preference() == Preference::BadLine);
+            }
+        }
+        better > 0 && (own != Preference::BadLine || avoids_bad_lines(on_bad_lines, better))
+    }
+
+    /// As in DNS, but only by the state of its host.
+    fn preference(&self) -> Preference {
+        match self.reach {
+            HostReach::Down | HostReach::Blocked => Preference::Blocked,
+            _ if self.has_bad_line => Preference::BadLine,
+            HostReach::WithoutAgent => Preference::WithoutAgent,
+            HostReach::Normal => Preference::Normal,
+        }
     }
 
     /// The rules of its Traefik routers.

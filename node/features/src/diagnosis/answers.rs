@@ -153,10 +153,11 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
         owns_address: !ledger
             .has_lost_address(&MemberKey::new(&query.other_host, query.network, &query.other), record),
         liveness: host.liveness.as_str().to_owned(),
-        is_last_resort: matches!(
-            HostReach::of(local.view(), host),
-            HostReach::Blocked | HostReach::WithoutAgent
-        ),
+        is_last_resort: host.has_bad_line()
+            || matches!(
+                HostReach::in_network(local.view(), host, query.network),
+                HostReach::Blocked | HostReach::WithoutAgent
+            ),
     });
     let own = entry.map(|entry| {
         let has_lost = ledger.has_lost_address(

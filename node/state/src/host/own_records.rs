@@ -86,6 +86,7 @@ fn view_with(local: &HostState, records: HostRecords) -> View {
         liveness: Liveness::Alive,
         down_since: None,
         tunnel: TunnelState::Unknown,
+        line: None,
         source: RecordSource::Gossip,
         records: Arc::new(records),
     };

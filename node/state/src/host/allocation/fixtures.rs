@@ -91,6 +91,7 @@ impl TestRegion {
                 liveness: Liveness::Alive,
                 down_since: None,
                 tunnel: gossip::view::TunnelState::Unknown,
+                line: None,
                 source: RecordSource::Push,
                 records: Arc::new(records),
             }

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType};
 use gossip::liveness::Liveness;
 use gossip::record::{COUNTER_MAX, MemberRecord, MemberState, NetworkRecord, Services};
-use gossip::view::{Host, HostChange, TunnelState, VanishedMember};
+use gossip::view::{Host, HostChange, LineFaults, TunnelState, VanishedMember};
 use gossip::{MapChange, View};
 
 use super::MemberKey;
@@ -300,6 +301,7 @@ impl Ledger {
 struct LedgerHost {
     liveness: Liveness,
     tunnel: TunnelState,
+    line: Option<Arc<LineFaults>>,
     expired_since: Option<tokio::time::Instant>,
     tunnel_endpoint: (std::net::IpAddr, u16),
     is_remote: bool,
@@ -313,6 +315,7 @@ impl LedgerHost {
         host.map(|host| LedgerHost {
             liveness: host.liveness,
             tunnel: host.tunnel,
+            line: host.line.clone(),
             expired_since: expired_since(host),
             tunnel_endpoint: (host.records.host.vtep, host.records.host.port),
             is_remote: host.is_remote(),

@@ -51,6 +51,7 @@ fn is_same(old: Option<&Host>, new: Option<&Host>) -> bool {
     let (Some(old), Some(new)) = (old, new) else { return false };
     Arc::ptr_eq(&old.records, &new.records)
         && old.tunnel == new.tunnel
+        && old.line == new.line
         && (old.liveness, old.generation, old.down_since) == (new.liveness, new.generation, new.down_since)
 }
 

@@ -14,7 +14,7 @@ use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
 use gossip::view::{Host, TunnelState};
 use netplumb::tables::{Balancer, Destination};
-use resolver::StableZone;
+use resolver::{StableZone, avoids_bad_lines};
 use tokio::time::Instant;
 
 use super::network::PeerRecords;
@@ -68,13 +68,14 @@ struct Backend {
     is_limited: bool,
 }
 
-/// How fit a member is for new connections. Those of the best rank get them all.
+/// How fit a member is for new connections. Those of the best rank get them all, except as [`avoids_bad_lines`] says.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Leaving,
     Joining,
     Blocked,
     Doubtful,
+    BadLine,
     WithoutAgent,
     Ready,
 }
@@ -100,7 +101,7 @@ impl BalancedName {
 }
 
 impl Rank {
-    fn of(view: &View, host: &Host, record: &MemberRecord) -> Rank {
+    fn of(view: &View, host: &Host, network: NetworkId, record: &MemberRecord) -> Rank {
         let is_suspect = matches!(host.liveness, Liveness::Suspect | Liveness::Dead | Liveness::Expired);
 
         match Readiness::of(view, host, record) {
@@ -110,10 +111,11 @@ impl Rank {
             | Readiness::Drained
             | Readiness::Stopping => Rank::Leaving,
             Readiness::Joining => Rank::Joining,
-            _ if HostReach::of(view, host) == HostReach::Blocked => Rank::Blocked,
+            _ if HostReach::in_network(view, host, network) == HostReach::Blocked => Rank::Blocked,
             Readiness::Pending | Readiness::Unhealthy | Readiness::Starting => Rank::Doubtful,
-            Readiness::Serving if is_suspect && host.tunnel == TunnelState::Answers => Rank::WithoutAgent,
-            Readiness::Serving if is_suspect => Rank::Doubtful,
+            Readiness::Serving if is_suspect && host.tunnel != TunnelState::Answers => Rank::Doubtful,
+            Readiness::Serving if host.has_bad_line() => Rank::BadLine,
+            Readiness::Serving if is_suspect => Rank::WithoutAgent,
             Readiness::Serving => Rank::Ready,
         }
     }
@@ -156,7 +158,7 @@ impl Balancing {
         network.is_whole = is_whole;
         for address in peers.changed(&network.candidates) {
             let new = peers.at(address).map(|(key, host, record)| {
-                (key, record, (Rank::of(peers.view, host, record), host.is_limited()))
+                (key, record, (Rank::of(peers.view, host, id, record), host.is_limited()))
             });
             let old = network
                 .candidates
@@ -351,7 +353,11 @@ impl BalancedNetwork {
         let destinations = |name: &BalancedName| {
             let members = name.members.iter().map(|address| (*address, &self.candidates[address]));
             let best = members.clone().map(|(_, of)| of.rank).fold(Rank::Blocked, Ord::max);
-            let mut chosen = Vec::from_iter(members.filter(|(_, of)| of.rank == best));
+            let mut chosen = Vec::from_iter(members.clone().filter(|(_, of)| of.rank == best));
+            let on_bad_lines = members.filter(|(_, of)| of.rank == Rank::BadLine);
+            if best > Rank::BadLine && !avoids_bad_lines(on_bad_lines.clone().count(), chosen.len()) {
+                chosen.extend(on_bad_lines);
+            }
             // The oldest first, so that a restarted agent finds much the same order.
             chosen.sort_by_key(|(_, of)| of.record.counter);
             let chosen = chosen

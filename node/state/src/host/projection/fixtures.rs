@@ -81,6 +81,7 @@ pub fn view(hosts: &[(&str, Liveness, &[Entry])]) -> View {
             liveness: *standing,
             down_since: (!standing.is_up()).then(tokio::time::Instant::now),
             tunnel: gossip::view::TunnelState::Unknown,
+            line: None,
             source: gossip::view::RecordSource::Gossip,
             records: Arc::new(records),
         };

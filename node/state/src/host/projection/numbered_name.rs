@@ -81,7 +81,7 @@ impl<'l> Claimant<'l> {
         Claimant {
             claim,
             readiness: Readiness::of(view, host, record),
-            reach: HostReach::of(view, host),
+            reach: HostReach::in_network(view, host, network),
             has_address: !ledger
                 .has_lost_address(&MemberKey::new(&claim.host, network, &claim.member), record),
         }

@@ -1,6 +1,7 @@
 //! Whether calls from here reach a host's containers: its agent's heartbeats and its tunnel's probes together. Pure.
 
 use gossip::View;
+use gossip::id::NetworkId;
 use gossip::liveness::Liveness;
 use gossip::view::{Host, TunnelState};
 use schemars::JsonSchema;
@@ -38,5 +39,11 @@ impl HostReach {
         } else {
             HostReach::WithoutAgent
         }
+    }
+
+    /// The reach of a host's members in one network.
+    pub fn in_network(view: &View, host: &Host, network: NetworkId) -> HostReach {
+        let reach = HostReach::of(view, host);
+        if host.is_silent_in(network) { reach.min(HostReach::Blocked) } else { reach }
     }
 }

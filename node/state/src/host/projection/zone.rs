@@ -24,7 +24,7 @@ pub fn zone_member(
     address: Ipv4Addr,
 ) -> Option<ZoneMember> {
     let (key, host, record) = held(view, ledger, network, ledger.claims(network).address_holder(address)?)?;
-    let reach = HostReach::of(view, host);
+    let reach = HostReach::in_network(view, host, network);
     let preference = match Readiness::of(view, host, record) {
         Readiness::Released | Readiness::HostDown | Readiness::HostDrained | Readiness::Joining => {
             return None;
@@ -33,6 +33,7 @@ pub fn zone_member(
         Readiness::Drained | Readiness::Stopping | Readiness::Pending | Readiness::Unhealthy => {
             Preference::Unhealthy
         }
+        _ if host.has_bad_line() => Preference::BadLine,
         _ if reach == HostReach::WithoutAgent => Preference::WithoutAgent,
         // The app's name must not lose the container that serves for one that does not listen yet.
         Readiness::Starting if replaces_member_without_agent(view, ledger, network, record) => {
