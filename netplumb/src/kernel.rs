@@ -164,6 +164,9 @@ pub trait Kernel: Send + Sync + 'static {
     /// Runs these probes at the same time, on one thread. Returns a result for each, in their order.
     fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> impl Future<Output = Vec<TunnelReply>> + Send;
 
+    /// Sends a burst of pings between two binding namespaces. None if it cannot be sent.
+    fn ping_burst(&self, burst: PingBurst) -> impl Future<Output = Option<BurstReplies>> + Send;
+
     /// Number of echo requests that a member's binding namespace has received.
     ///
     /// Errors: [`Error::Missing`] if there is no such namespace.
@@ -300,6 +303,10 @@ impl<K: Kernel> Kernel for Arc<K> {
         (**self).probe_tunnels(probes)
     }
 
+    fn ping_burst(&self, burst: PingBurst) -> impl Future<Output = Option<BurstReplies>> + Send {
+        (**self).ping_burst(burst)
+    }
+
     fn echo_requests_received(&self, member: &str) -> impl Future<Output = Result<u64, Error>> + Send {
         (**self).echo_requests_received(member)
     }
@@ -372,6 +379,8 @@ pub struct TunnelProbe {
     pub pairs: Vec<ProbePair>,
     /// If set, the probe also finds out whether this port of the first pair is closed.
     pub wireguard_port: Option<u16>,
+    /// Whether the first attempt has a ping too, which makes loss twice as likely to show.
+    pub has_first_ping: bool,
     /// How long to keep trying.
     pub timeout: Duration,
 }
@@ -392,13 +401,43 @@ pub enum TunnelReply {
     NotSent,
     /// All packets were lost.
     Lost,
-    /// Only a ping was answered: a network card damages UDP, or the other kernel limits its ICMP errors.
-    PingOnly,
-    /// A datagram arrived, as WireGuard's would.
-    Udp,
+    /// A packet was answered.
+    Answered(TunnelAnswer),
     /// A datagram arrived, but the other member of this pair has no WireGuard any more.
     Closed(ProbePair),
 }
+
+/// The first attempt of a probe that was answered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TunnelAnswer {
+    /// The members of that attempt.
+    pub pair: ProbePair,
+    /// How many attempts before it were lost.
+    pub lost_attempts: u32,
+    /// Whether its datagram arrived, as WireGuard's would. If not, only its ping did: the datagram was lost, a network card
+    /// damages UDP, or the other kernel limits its ICMP errors.
+    pub has_udp: bool,
+    /// Whether no packet of the probe was lost.
+    pub is_lossless: bool,
+    /// The round trip. It includes the time that it took to send the other probes of the batch.
+    pub round_trip: Duration,
+}
+
+/// Pings at a steady pace, which measure the loss between two members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PingBurst {
+    /// The members.
+    pub pair: ProbePair,
+    /// The number of pings.
+    pub count: u16,
+    /// The time between two pings.
+    pub pause: Duration,
+    /// How long to wait for replies after the last ping.
+    pub timeout: Duration,
+}
+
+/// The round trip of each ping of a burst, or None if it was lost.
+pub type BurstReplies = Vec<Option<Duration>>;
 
 /// How a caller names a container's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]

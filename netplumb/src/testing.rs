@@ -14,8 +14,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::Error;
 use crate::kernel::{
-    ConnectedPeers, Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location,
-    NetnsSource, Problem, Traffic, TunnelProbe, TunnelReply,
+    BurstReplies, ConnectedPeers, Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel,
+    Location, NetnsSource, PingBurst, Problem, Traffic, TunnelProbe, TunnelReply,
 };
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, ObservedNetwork};
 use crate::model::op::{ContainerChange, Op};
@@ -31,6 +31,11 @@ pub struct MemoryKernel(Arc<Mutex<MemoryHost>>);
 pub trait Surroundings: Send + Sync {
     /// Sends probes to other kernels.
     fn probe(&self, probes: Vec<TunnelProbe>) -> Pin<Box<dyn Future<Output = Vec<TunnelReply>> + Send>>;
+
+    /// Sends a burst of pings to another kernel.
+    fn ping(&self, _: PingBurst) -> Pin<Box<dyn Future<Output = Option<BurstReplies>> + Send>> {
+        Box::pin(std::future::ready(None))
+    }
 
     /// How long an op takes.
     fn op_time(&self) -> Duration;
@@ -470,7 +475,12 @@ impl Kernel for MemoryKernel {
         }
     }
 
-    /// Pings are not simulated, so there is never a reply.
+    async fn ping_burst(&self, burst: PingBurst) -> Option<BurstReplies> {
+        let surroundings = self.host().surroundings.clone()?;
+        surroundings.ping(burst).await
+    }
+
+    /// Single pings are not simulated, so there is never a reply.
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {
         let host = self.host();
         if let EchoSource::Container(netns) = &request.source {

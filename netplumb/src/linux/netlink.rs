@@ -12,6 +12,7 @@ mod link;
 mod neighbour_table;
 mod observe;
 pub mod offload_probe;
+mod ping_burst;
 pub mod port_probe;
 pub(crate) mod probe;
 mod route;
@@ -56,8 +57,8 @@ use super::{peers, traffic};
 use crate::engine::EngineClient;
 use crate::error::Error;
 use crate::kernel::{
-    ConnectedPeers, Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel, Location,
-    MemberName, NetnsSource, Problem, Traffic, TunnelProbe, TunnelReply,
+    BurstReplies, ConnectedPeers, Container, EchoRequest, EchoResult, EchoSource, FoundInterface, Kernel,
+    Location, MemberName, NetnsSource, PingBurst, Problem, Traffic, TunnelProbe, TunnelReply,
 };
 use crate::limits;
 use crate::model::observed::{Observed, ObservedContainer, ObservedMember, TAP};
@@ -374,6 +375,11 @@ impl Kernel for NetlinkKernel {
     async fn probe_tunnels(&self, probes: Vec<TunnelProbe>) -> Vec<TunnelReply> {
         let unsent = vec![TunnelReply::NotSent; probes.len()];
         self.blocking(move |host| Ok(tunnel_probe::run(host, &probes))).await.unwrap_or(unsent)
+    }
+
+    async fn ping_burst(&self, burst: PingBurst) -> Option<BurstReplies> {
+        let replies = self.blocking(move |host| ping_burst::run(host, &burst)).await;
+        replies.inspect_err(|error| tracing::debug!(%error, "cannot send a burst of pings")).ok()
     }
 
     async fn echo(&self, request: &EchoRequest) -> Result<EchoResult, Error> {

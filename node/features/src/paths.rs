@@ -6,6 +6,7 @@
 pub mod echoes;
 pub mod fault;
 mod findings;
+mod line_findings;
 mod narrow;
 mod offload;
 mod packets;
@@ -42,7 +43,7 @@ pub use packets::carry_packets;
 use self::plan::PlanSettings;
 use self::port_probe::PortProbe;
 use self::ports::PortProbes;
-use self::report::{PathDetail, PathKind};
+use self::report::{LineDetail, PathDetail, PathKind};
 use self::tunnels::Tunnels;
 
 /// Shortest time between two plans.
@@ -160,6 +161,16 @@ impl Paths {
     /// Hosts whose agents respond but whose tunnels carry no packets, each with the time at which the tunnel broke.
     pub fn broken_tunnels(&self) -> BTreeMap<HostId, Instant> {
         self.tunnels.borrow().broken()
+    }
+
+    /// The line to a host. None unless it shares a network with this one, and has answered a probe in the last minute.
+    pub fn line_to(&self, host: &HostId) -> Option<LineDetail> {
+        self.tunnels.borrow().lines.get(host).copied()
+    }
+
+    /// The lines to all such hosts.
+    pub fn lines(&self) -> BTreeMap<HostId, LineDetail> {
+        self.tunnels.borrow().lines.clone()
     }
 
     /// The seeds of a remote host, if none of them answers.

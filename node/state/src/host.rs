@@ -38,7 +38,7 @@ pub use event::rfc3339;
 pub use event::{Event, EventKind};
 pub use event_log::EventLog;
 pub use facts::HostFacts;
-pub use tunnels::TunnelStates;
+pub use tunnels::{ProbedTunnel, TunnelStates};
 
 use self::allocation::allocator::Allocator;
 use self::allocation::{MemberKey, Resources};

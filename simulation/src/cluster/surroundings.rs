@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use netplumb::kernel::{TunnelProbe, TunnelReply};
+use netplumb::kernel::{BurstReplies, PingBurst, TunnelAnswer, TunnelProbe, TunnelReply};
 use netplumb::observed::Observed;
 use netplumb::op::Op;
 use netplumb::testing::Surroundings;
@@ -31,6 +31,10 @@ impl Surroundings for KernelSurroundings {
         Box::pin(join_all(probes.into_iter().map(|probe| run_probe(self.underlay.clone(), self.host, probe))))
     }
 
+    fn ping(&self, burst: PingBurst) -> BoxFuture<'static, Option<BurstReplies>> {
+        Box::pin(run_burst(self.underlay.clone(), self.host, burst))
+    }
+
     fn op_time(&self) -> Duration {
         self.log.lock().op_time
     }
@@ -53,18 +57,50 @@ async fn run_probe(
         reply = TunnelReply::Lost;
 
         if let Some(to) = underlay.exchange_frames(&from, pair.to) {
+            let round_trip = underlay.round_trip(host, to.host);
+            let has_udp = !underlay.loses_exchange(host, to.host);
+            let sends_ping = attempt > 0 || probe.has_first_ping;
+            let has_echo = sends_ping && !underlay.loses_exchange(host, to.host);
+            let is_complete = has_udp && has_echo == sends_ping;
             let is_closed = attempt == 0 && probe.wireguard_port.is_some() && to.interface().is_none();
-            if !underlay.loses_exchange(host, to.host) {
-                reply = if is_closed { TunnelReply::Closed(pair.clone()) } else { TunnelReply::Udp };
-            } else if attempt > 0 && !underlay.loses_exchange(host, to.host) {
-                reply = TunnelReply::PingOnly;
-            }
-            if reply != TunnelReply::Lost {
-                sleep(underlay.round_trip(host, to.host)).await;
-                break;
+
+            let time_left = probe.timeout - probe.timeout * attempt / ATTEMPTS;
+            if (has_udp || has_echo) && round_trip <= time_left {
+                sleep(if is_complete { round_trip } else { round_trip.max(probe.timeout / ATTEMPTS) }).await;
+                if is_closed && has_udp {
+                    return TunnelReply::Closed(pair.clone());
+                }
+                return TunnelReply::Answered(TunnelAnswer {
+                    pair: pair.clone(),
+                    lost_attempts: attempt,
+                    has_udp,
+                    is_lossless: attempt == 0 && is_complete,
+                    round_trip,
+                });
             }
         }
         sleep(probe.timeout / ATTEMPTS).await;
     }
     reply
+}
+
+async fn run_burst(
+    underlays: watch::Receiver<Arc<Underlay>>,
+    host: usize,
+    burst: PingBurst,
+) -> Option<BurstReplies> {
+    let mut replies = BurstReplies::new();
+    for _ in 0..burst.count {
+        let underlay = underlays.borrow().clone();
+        let from = underlay.endpoint(host, &burst.pair.from)?;
+        let to = underlay.exchange_frames(&from, burst.pair.to);
+        let to = to.filter(|to| !underlay.loses_exchange(host, to.host));
+        let round_trip = to.map(|to| underlay.round_trip(host, to.host));
+        replies.push(round_trip.filter(|time| *time <= burst.timeout));
+        sleep(burst.pause).await;
+    }
+
+    let waits = replies.iter().map(|reply| reply.unwrap_or(burst.timeout));
+    sleep(waits.max().unwrap_or_default()).await;
+    Some(replies)
 }

@@ -70,9 +70,14 @@ fn requests_of(table: &str) -> u64 {
 }
 
 pub(super) fn request(identifier: u16, packet_bytes: usize) -> Vec<u8> {
+    numbered_request(identifier, 0, packet_bytes)
+}
+
+pub(super) fn numbered_request(identifier: u16, number: u16, packet_bytes: usize) -> Vec<u8> {
     let mut message = vec![0; packet_bytes.saturating_sub(IP_HEADER).max(ICMP_HEADER)];
     message[0] = ECHO_REQUEST;
     message[4..6].copy_from_slice(&identifier.to_be_bytes());
+    message[6..8].copy_from_slice(&number.to_be_bytes());
     let sum = checksum(&message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
     message
@@ -81,9 +86,15 @@ pub(super) fn request(identifier: u16, packet_bytes: usize) -> Vec<u8> {
 /// Whether `packet` is the reply to our request. A raw socket receives all ICMP messages in the namespace, including
 /// their IP headers.
 pub(super) fn answers(packet: &[u8], identifier: u16) -> bool {
-    let header = packet.first().map_or(0, |first| usize::from(first & 0x0f) * 4);
-    let Some(message) = packet.get(header..) else { return false };
-    message.len() >= ICMP_HEADER && message[0] == ECHO_REPLY && message[4..6] == identifier.to_be_bytes()
+    answered_number(packet, identifier).is_some()
+}
+
+/// The sequence number of the request of ours that `packet` replies to.
+pub(super) fn answered_number(packet: &[u8], identifier: u16) -> Option<u16> {
+    let header = usize::from(packet.first()? & 0x0f) * 4;
+    let message = packet.get(header..header + ICMP_HEADER)?;
+    let is_ours = message[0] == ECHO_REPLY && message[4..6] == identifier.to_be_bytes();
+    is_ours.then(|| u16::from_be_bytes([message[6], message[7]]))
 }
 
 /// The Internet checksum (RFC 1071).

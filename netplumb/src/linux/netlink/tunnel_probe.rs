@@ -1,11 +1,12 @@
 //! Probes many tunnels at once, between binding namespaces.
 //!
-//! A probe is a datagram to a closed port, which the other kernel answers with an ICMP error. It limits the rate of such
-//! errors, but not that of echo replies, so each repetition comes with a ping.
+//! A probe is a datagram to a closed port, which the other kernel answers with an ICMP error. A host of a release before
+//! 0.10.0 limits the rate of such errors, but not that of echo replies, so each repetition comes with a ping.
 
 use std::io::{self, Read as _};
 use std::net::SocketAddrV4;
 use std::os::fd::AsFd as _;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -13,27 +14,38 @@ use tokio::time::Instant;
 
 use super::echo::{self, DISCARD_PORT};
 use super::{Host, binding_name};
-use crate::kernel::{ProbePair, TunnelProbe, TunnelReply};
+use crate::kernel::{ProbePair, TunnelAnswer, TunnelProbe, TunnelReply};
 use crate::linux::netns;
 
 /// How often a probe is sent within its timeout.
 const ATTEMPTS: u32 = 5;
+/// More packets than a socket's default buffer holds. The bound keeps a flood from holding the thread.
+const READS_MAX: usize = 512;
 /// The size of each IP packet, and the payload that gives a datagram this size.
-const PACKET_BYTES: usize = 84;
+pub(super) const PACKET_BYTES: usize = 84;
 const PAYLOAD: [u8; 56] = [0; 56];
 
 struct RunningProbe<'a> {
     probe: &'a TunnelProbe,
-    attempts: u32,
+    /// Also counts the attempts that could not be sent.
+    tries: u32,
     /// When to try again or give up. None once the probe has ended.
     due: Option<Instant>,
-    /// The sockets of all attempts, so that a late answer counts.
-    datagrams: Vec<Socket>,
-    pings: Vec<Socket>,
+    /// All attempts stay open, so that a late answer counts.
+    attempts: Vec<ProbeAttempt<'a>>,
     ping_id: u16,
     /// It sends first, so its refusal arrives before any other answer.
     to_wireguard: Option<Socket>,
-    reply: TunnelReply,
+    is_closed: bool,
+}
+
+/// A datagram and perhaps a ping. Each socket is closed once it has its answer.
+struct ProbeAttempt<'a> {
+    pair: &'a ProbePair,
+    sent_at: Instant,
+    datagram: Option<Socket>,
+    ping: Option<Socket>,
+    round_trip: Option<Duration>,
 }
 
 /// Blocks until each probe is answered or has timed out.
@@ -45,27 +57,26 @@ pub(super) fn run(host: &Host, probes: &[TunnelProbe]) -> Vec<TunnelReply> {
         }
         let Some(due) = running.iter().filter_map(|probe| probe.due).min() else { break };
 
-        let waiting = running.iter().filter(|probe| probe.due.is_some());
-        let sockets = waiting.flat_map(|probe| probe.datagrams.iter().chain(&probe.pings));
+        let attempts = running.iter().filter(|probe| probe.due.is_some()).flat_map(|probe| &probe.attempts);
+        let sockets = attempts.flat_map(|attempt| attempt.datagram.iter().chain(&attempt.ping));
         let mut watched = Vec::from_iter(sockets.map(|socket| PollFd::new(socket, PollFlags::IN)));
         let time = Timespec::try_from(due - Instant::now()).unwrap_or_default();
         // An interrupted wait is repeated.
         let _ = poll(&mut watched, Some(&time));
     }
-    running.into_iter().map(|probe| probe.reply).collect()
+    running.iter().map(RunningProbe::reply).collect()
 }
 
-impl RunningProbe<'_> {
-    fn new(probe: &TunnelProbe) -> RunningProbe<'_> {
+impl<'a> RunningProbe<'a> {
+    fn new(probe: &'a TunnelProbe) -> RunningProbe<'a> {
         RunningProbe {
             probe,
-            attempts: 0,
+            tries: 0,
             due: (!probe.pairs.is_empty()).then(Instant::now),
-            datagrams: Vec::new(),
-            pings: Vec::new(),
+            attempts: Vec::new(),
             ping_id: rand::random(),
             to_wireguard: None,
-            reply: TunnelReply::NotSent,
+            is_closed: false,
         }
     }
 
@@ -73,54 +84,91 @@ impl RunningProbe<'_> {
     fn advance(&mut self, host: &Host) {
         let Some(due) = self.due else { return };
         let is_due = Instant::now() >= due;
-        self.receive();
+        for attempt in &mut self.attempts {
+            attempt.receive(self.ping_id);
+        }
+        self.is_closed = self.to_wireguard.as_ref().is_some_and(is_refused);
 
-        let is_answered = !matches!(self.reply, TunnelReply::NotSent | TunnelReply::Lost);
-        if is_answered || (is_due && self.attempts == ATTEMPTS) {
+        // An attempt with one answer waits for the other, until the next attempt would be due.
+        let is_answered = self.attempts.iter().any(|attempt| attempt.round_trip.is_some());
+        let is_complete = self.is_closed || self.attempts.iter().any(ProbeAttempt::is_complete);
+        if is_complete || (is_due && (is_answered || self.tries == ATTEMPTS)) {
             self.due = None;
         } else if is_due {
-            let pair = &self.probe.pairs[self.attempts as usize % self.probe.pairs.len()];
-            match self.send(host, pair) {
-                Ok(()) => self.reply = TunnelReply::Lost,
-                Err(error) => tracing::debug!(?pair, %error, "cannot send a tunnel probe"),
+            let pair = &self.probe.pairs[self.tries as usize % self.probe.pairs.len()];
+            if let Err(error) = self.send(host, pair) {
+                tracing::debug!(?pair, %error, "cannot send a tunnel probe");
             }
-            self.attempts += 1;
+            self.tries += 1;
             self.due = Some(Instant::now() + self.probe.timeout / ATTEMPTS);
         }
     }
 
-    fn send(&mut self, host: &Host, pair: &ProbePair) -> io::Result<()> {
+    fn send(&mut self, host: &Host, pair: &'a ProbePair) -> io::Result<()> {
         let binding = host.open_namespace(&binding_name(&pair.from)).map_err(io::Error::other)?;
         let to = SocketAddrV4::new(pair.to, DISCARD_PORT);
 
         netns::enter(binding.as_fd(), || {
-            if let Some(port) = self.probe.wireguard_port.filter(|_| self.attempts == 0) {
+            if let Some(port) = self.probe.wireguard_port.filter(|_| self.tries == 0) {
                 let wireguard = SocketAddrV4::new(pair.to, port);
                 self.to_wireguard = Some(send_once(Type::DGRAM, Protocol::UDP, wireguard, &PAYLOAD)?);
             }
-            self.datagrams.push(send_once(Type::DGRAM, Protocol::UDP, to, &PAYLOAD)?);
-            if self.attempts > 0 {
-                let ping = echo::request(self.ping_id, PACKET_BYTES);
-                self.pings.push(send_once(Type::RAW, Protocol::ICMPV4, to, &ping)?);
+
+            let sent_at = Instant::now();
+            let datagram = Some(send_once(Type::DGRAM, Protocol::UDP, to, &PAYLOAD)?);
+            let mut ping = None;
+            if self.tries > 0 || self.probe.has_first_ping {
+                let request = echo::request(self.ping_id, PACKET_BYTES);
+                ping = Some(send_once(Type::RAW, Protocol::ICMPV4, to, &request)?);
             }
+            self.attempts.push(ProbeAttempt { pair, sent_at, datagram, ping, round_trip: None });
             Ok(())
         })?
     }
 
-    fn receive(&mut self) {
-        let mut packet = [0; PACKET_BYTES];
-        for socket in &mut self.pings {
-            if socket.read(&mut packet).is_ok_and(|length| echo::answers(&packet[..length], self.ping_id)) {
-                self.reply = TunnelReply::PingOnly;
-            }
+    fn reply(&self) -> TunnelReply {
+        if self.is_closed {
+            return TunnelReply::Closed(self.probe.pairs[0].clone());
         }
-        if self.datagrams.iter().any(is_refused) {
-            self.reply = TunnelReply::Udp;
+
+        for (lost_attempts, attempt) in (0..).zip(&self.attempts) {
+            let Some(round_trip) = attempt.round_trip else { continue };
+            return TunnelReply::Answered(TunnelAnswer {
+                pair: attempt.pair.clone(),
+                lost_attempts,
+                has_udp: attempt.datagram.is_none(),
+                is_lossless: lost_attempts == 0 && attempt.is_complete(),
+                round_trip,
+            });
         }
-        if self.to_wireguard.as_ref().is_some_and(is_refused) {
-            self.reply = TunnelReply::Closed(self.probe.pairs[0].clone());
+        if self.attempts.is_empty() { TunnelReply::NotSent } else { TunnelReply::Lost }
+    }
+}
+
+impl ProbeAttempt<'_> {
+    fn receive(&mut self, ping_id: u16) {
+        let datagram = self.datagram.take_if(|socket| is_refused(socket));
+        let ping = self.ping.take_if(|socket| has_echo_reply(socket, ping_id));
+        if datagram.is_some() || ping.is_some() {
+            self.round_trip.get_or_insert(self.sent_at.elapsed());
         }
     }
+
+    fn is_complete(&self) -> bool {
+        self.datagram.is_none() && self.ping.is_none()
+    }
+}
+
+/// A raw socket gets every ICMP message from its peer, so the reply may wait behind others.
+fn has_echo_reply(mut socket: &Socket, ping_id: u16) -> bool {
+    let mut packet = [0; PACKET_BYTES];
+    for _ in 0..READS_MAX {
+        let Ok(length) = socket.read(&mut packet) else { break };
+        if echo::answers(&packet[..length], ping_id) {
+            return true;
+        }
+    }
+    false
 }
 
 fn is_refused(mut socket: &Socket) -> bool {

@@ -13,10 +13,10 @@ use node_state::host::projection::{self, HostReach};
 use node_state::text::{allow_udp, duration, some_names};
 use tokio::time::Instant;
 
-use super::Paths;
 use super::fault::{PathEvidence, PathFault};
 use super::plan::{relays, share_network, tcp_port};
 use super::report::PathKind;
+use super::{Paths, line_findings};
 
 /// The engine repeats a handshake every second, and takes an answer to the last two.
 const RTT_MAX: Duration = Duration::from_secs(2);
@@ -30,7 +30,9 @@ pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
         let fault = of_path(paths, state, (id, host), broken.get(id).copied(), has_relay);
         findings.extend(fault.or_else(|| blocked_host(state, id, host)));
         findings.extend(slow_line(paths, id));
+        findings.extend(line_findings::silent_networks(state, id, host));
     }
+    findings.extend(line_findings::bad_lines(&state.here.host, &paths.lines()));
     findings.extend(other_vxlan_port(state));
     findings.extend(weak_relays(paths, state));
     findings.extend(over_tcp(paths, state));

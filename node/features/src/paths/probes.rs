@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 /// Shortest time between two looks at the hosts.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
-/// Never returns. Without `links` there is no choice, and only failed probes are repeated.
+/// Never returns. Without `links` there is no choice, and a probe only names a fault.
 pub(super) async fn keep_probing(paths: Paths, links: Option<Links>) {
     let mut changes = links.as_ref().map(Links::changes);
     let (mut rounds, mut faults) = (paths.tunnels.clone(), paths.ports.new_faults());
@@ -36,6 +36,7 @@ pub(super) async fn keep_probing(paths: Paths, links: Option<Links>) {
         let hosts = state.view.hosts.iter().filter(|(id, _)| **id != state.here.host);
         let doubts = hosts.filter_map(|(id, host)| match paths.ports.fault(id) {
             Some(_) => Some((id, FAULT_PAUSE)),
+            None if paths.tunnels.borrow().without_udp.contains(id) => Some((id, URGENT_PAUSE)),
             None => Some((id, doubt(&paths, &state, links.as_ref()?, id, host)?)),
         });
         // The pause is that of today's doubt, which may be more urgent than the one behind the last probe.

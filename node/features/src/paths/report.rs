@@ -58,6 +58,45 @@ pub struct PathDetail {
     pub hint: Option<String>,
 }
 
+/// What probes have measured of the line to a host that shares a network with this one.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct LineDetail {
+    /// The share of round trips that were lost, from 0 to 1. It is 0 if no probe has lost a packet for two minutes. A bad
+    /// line keeps its last bad figure until it counts as steady.
+    pub loss: f64,
+    /// How often the line has failed altogether in the last two minutes.
+    pub outages: u32,
+    /// Why the line is bad; null if it is not.
+    pub fault: Option<LineFault>,
+    /// Whether calls avoid the host because of that. They do not if the lines to other hosts are no better.
+    pub avoided: bool,
+}
+
+/// What makes a line bad.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum LineFault {
+    /// It loses packets.
+    Loss,
+    /// It keeps failing and coming back.
+    Flapping,
+}
+
+impl LineDetail {
+    /// The loss for people, such as `19 %`.
+    pub fn loss_text(&self) -> String {
+        format!("{:.0} %", 100.0 * self.loss)
+    }
+
+    /// What a bad line does, such as "loses 19 % of the round trips".
+    pub fn symptom(&self) -> Option<String> {
+        match self.fault? {
+            LineFault::Loss => Some(format!("loses {} of the round trips", self.loss_text())),
+            LineFault::Flapping => Some("keeps failing and coming back".to_owned()),
+        }
+    }
+}
+
 impl PathDetail {
     /// Whether a link carries the packets.
     pub fn is_link(&self) -> bool {

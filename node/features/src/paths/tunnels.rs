@@ -1,9 +1,14 @@
 //! Probes the tunnels to hosts that share a network with this one. Heartbeats do not say whether calls arrive: gossip
 //! routes around a broken path, and containers outlive their agent.
 
+#[cfg(test)]
+mod fixtures;
+mod line;
+mod lines;
 mod outages;
 mod schedule;
 mod targets;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,25 +17,30 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use gossip::id::HostId;
+use gossip::view::TunnelState;
 use gossip::{Liveness, Timings, View};
-use netplumb::kernel::{Kernel, TunnelProbe, TunnelReply};
+use netplumb::kernel::{BurstReplies, Kernel, PingBurst, ProbePair, TunnelProbe, TunnelReply};
 use node_agent::{Handle, interval};
 use node_state::error::Error;
 use node_state::host::projection::WIREGUARD_PORT;
-use node_state::host::{EventKind, TunnelStates};
+use node_state::host::{EventKind, ProbedTunnel, TunnelStates};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(super) use self::outages::Tunnels;
 
+use self::line::{BURST_PINGS, PING_PAUSE};
+use self::lines::Lines;
 use self::outages::TunnelChange;
 use self::schedule::ProbeSchedule;
 use self::targets::{ClosedPairs, TunnelTargets};
 
-/// A kernel sends each peer one ICMP error a second.
+/// A host of a release before 0.10.0 sends each peer one ICMP error a second.
 const TICK_MIN: Duration = Duration::from_secs(1);
 /// How many batches of probes run at a time. Each blocks a thread.
 const BATCHES_MAX: usize = 8;
+/// The same for bursts of pings.
+const BURSTS_MAX: usize = 8;
 
 struct TunnelProber {
     handle: Handle,
@@ -40,12 +50,19 @@ struct TunnelProber {
     targets: TunnelTargets,
     closed: ClosedPairs,
     schedule: ProbeSchedule,
+    lines: Lines,
     /// What the host's state was last told. None if the view has changed since.
     published: Option<TunnelStates>,
     report: watch::Sender<Tunnels>,
 }
 
-/// Keeps the states of the tunnels current, and reports those that are down or up again.
+struct EndedBurst {
+    host: HostId,
+    pair: ProbePair,
+    replies: Option<BurstReplies>,
+}
+
+/// Keeps the states of the tunnels current, and reports those that are down, bad, or well again.
 pub(super) async fn probe_tunnels<K: Kernel>(
     handle: Handle,
     kernel: Arc<K>,
@@ -58,6 +75,7 @@ pub(super) async fn probe_tunnels<K: Kernel>(
     let mut seen = states.borrow().view.clone();
     let mut tick = interval(TICK_MIN.max(timings.silence_min / 2));
     let mut batches = FuturesUnordered::new();
+    let mut bursts = FuturesUnordered::new();
     let mut prober = TunnelProber {
         handle,
         timings,
@@ -65,6 +83,7 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         targets: TunnelTargets::new(),
         closed: ClosedPairs::new(),
         schedule,
+        lines: Lines::default(),
         published: None,
         report,
     };
@@ -74,6 +93,7 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         tokio::select! {
             _ = tick.tick() => is_tick = true,
             Some(replies) = batches.next() => prober.record(replies).await?,
+            Some(burst) = bursts.next() => prober.record_burst(burst).await?,
             Ok(()) = states.changed() => {
                 let before = std::mem::replace(&mut seen, states.borrow_and_update().view.clone());
                 if !has_new_liveness(&before, &seen) {
@@ -83,13 +103,21 @@ pub(super) async fn probe_tunnels<K: Kernel>(
         }
 
         prober.follow_view().await?;
+        prober.lines.compare();
+        prober.schedule.follow_lines(&prober.lines);
+
         if batches.len() < BATCHES_MAX {
             let probes = prober.due_probes(is_tick);
             if !probes.is_empty() {
                 batches.push(run_batch(&*kernel, probes));
             }
         }
+        for (host, burst) in prober.due_bursts(BURSTS_MAX - bursts.len()) {
+            bursts.push(run_burst(&*kernel, host, burst));
+        }
+
         prober.publish().await?;
+        prober.report_lines().await?;
     }
 }
 
@@ -107,6 +135,11 @@ async fn run_batch(
     probes.into_keys().zip(replies).collect()
 }
 
+async fn run_burst(kernel: &impl Kernel, host: HostId, burst: PingBurst) -> EndedBurst {
+    let pair = burst.pair.clone();
+    EndedBurst { host, pair, replies: kernel.ping_burst(burst).await }
+}
+
 impl TunnelProber {
     async fn follow_view(&mut self) -> Result<(), Error> {
         let view = self.handle.state.borrow().view.clone();
@@ -120,7 +153,9 @@ impl TunnelProber {
         self.published = None;
         self.targets = self.handle.change(move |local| targets::find(local, &closed)).await?;
         self.schedule.follow(&self.targets);
+        self.lines.follow(&self.targets);
         self.report.send_if_modified(|tunnels| {
+            tunnels.without_udp.retain(|host| self.is_expected_to_answer(host));
             tunnels.silent.retain(|host, _| self.is_expected_to_answer(host));
             false
         });
@@ -142,22 +177,98 @@ impl TunnelProber {
 
         let mut probes = BTreeMap::new();
         for host in hosts {
-            // A suspect has half of this silence left, so its probe ends before it is dead.
-            let timeout = self.timings.silence_min * 3 / 8 + self.handle.allowance(&host);
             let target = &self.targets[&host];
-            // The kernel answers even if the engine has died with the agent, or the container has exited.
-            let wireguard_port = (!target.liveness.is_up()).then_some(WIREGUARD_PORT);
-            probes.insert(host, TunnelProbe { pairs: target.pairs.clone(), wireguard_port, timeout });
+            let probe = TunnelProbe {
+                pairs: self.lines.next_pairs(&host, target),
+                // The kernel answers even if the engine has died with the agent, or the container has exited.
+                wireguard_port: (!target.liveness.is_up()).then_some(WIREGUARD_PORT),
+                has_first_ping: !target.is_remote,
+                timeout: self.timeout(&host),
+            };
+            probes.insert(host, probe);
         }
         probes
     }
 
+    /// A suspect has half of the minimum silence left, so its probe ends before it is dead.
+    fn timeout(&self, host: &HostId) -> Duration {
+        self.timings.silence_min * 3 / 8 + self.handle.allowance(host)
+    }
+
+    fn due_bursts(&mut self, count_max: usize) -> BTreeMap<HostId, PingBurst> {
+        let mut bursts = BTreeMap::new();
+        for host in self.lines.due_bursts() {
+            if bursts.len() < count_max
+                && self.schedule.start_burst(&host)
+                && let Some(pair) = self.lines.start_burst(&host)
+            {
+                let timeout = self.timeout(&host);
+                bursts.insert(host, PingBurst { pair, count: BURST_PINGS, pause: PING_PAUSE, timeout });
+            }
+        }
+        bursts
+    }
+
     async fn publish(&mut self) -> Result<(), Error> {
-        let states = self.schedule.states();
+        let mut states = TunnelStates::new();
+        for (host, state) in self.schedule.states() {
+            let line = self.lines.faults(host);
+            if state != TunnelState::Unknown || line.is_some() {
+                states.insert(host.clone(), ProbedTunnel { state, line });
+            }
+        }
+
         if self.published.as_ref() != Some(&states) {
             self.published = Some(states.clone());
             self.handle.change(move |local| local.set_tunnels(states)).await?;
         }
+        Ok(())
+    }
+
+    /// Updates the report of the lines, and adds an event for each that has turned bad or steady.
+    async fn report_lines(&self) -> Result<(), Error> {
+        let lines = self.lines.details(Instant::now());
+        let mut before = BTreeMap::new();
+        // Those who wait for the report wait for probes.
+        self.report.send_if_modified(|tunnels| {
+            before = std::mem::replace(&mut tunnels.lines, lines.clone());
+            false
+        });
+
+        for (host, line) in lines {
+            let was_bad = before.get(&host).is_some_and(|line| line.fault.is_some());
+            match line.symptom() {
+                Some(symptom) if !was_bad => {
+                    self.add_event(EventKind::LineBad, format!("the line to {host} {symptom}")).await?;
+                }
+                None if was_bad => {
+                    self.add_event(EventKind::LineSteady, format!("the line to {host} is steady again"))
+                        .await?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_event(&self, kind: EventKind, what: String) -> Result<(), Error> {
+        tracing::warn!("{what}");
+        self.handle.change(move |local| local.events.add(kind, what)).await
+    }
+
+    async fn record_burst(&mut self, burst: EndedBurst) -> Result<(), Error> {
+        let EndedBurst { host, pair, replies } = burst;
+        self.follow_view().await?;
+
+        // The pings to a member that has left meanwhile say nothing about its host.
+        let has_pair = self.targets.get(&host).is_some_and(|target| target.network_of(&pair).is_some());
+        let replies = replies.filter(|_| has_pair);
+        if let Some(replies) = &replies {
+            let lost = replies.iter().filter(|reply| reply.is_none()).count();
+            tracing::debug!(%host, lost, sent = replies.len(), "a burst of pings has ended");
+            self.lines.record_burst(&self.handle.host, &host, replies, Instant::now());
+        }
+        self.schedule.end_burst(&host, replies.is_none() || self.lines.is_under_study(&host));
         Ok(())
     }
 
@@ -166,8 +277,11 @@ impl TunnelProber {
         let mut arrivals = Vec::new();
         for (host, reply) in replies {
             self.schedule.record(&host, &reply, now);
-            if !matches!(reply, TunnelReply::Udp | TunnelReply::NotSent) {
-                tracing::debug!(%host, ?reply, "a tunnel probe has failed");
+            if let Some(target) = self.targets.get(&host) {
+                self.lines.record_probe(&host, target, &reply, now);
+            }
+            if !matches!(&reply, TunnelReply::Answered(answer) if answer.is_lossless) {
+                tracing::debug!(%host, ?reply, "a tunnel probe has failed, or has lost a packet");
             }
 
             if let TunnelReply::Closed(pair) = reply {
@@ -175,13 +289,16 @@ impl TunnelProber {
                 // The targets have to be found again.
                 self.view = Arc::default();
             } else if reply != TunnelReply::NotSent && self.is_expected_to_answer(&host) {
-                arrivals.push((host, reply == TunnelReply::Udp));
+                arrivals.push((host, reply != TunnelReply::Lost));
             }
         }
 
         let mut changes = Vec::new();
-        self.report
-            .send_modify(|tunnels| changes = tunnels.record(arrivals, now, 5 * self.timings.detection));
+        self.report.send_modify(|tunnels| {
+            tunnels.without_udp =
+                self.lines.without_udp().filter(|host| self.is_expected_to_answer(host)).cloned().collect();
+            changes = tunnels.record(arrivals, now, 5 * self.timings.detection);
+        });
         for change in changes {
             let (kind, what) = match change {
                 TunnelChange::Down(host) => (
@@ -192,8 +309,7 @@ impl TunnelProber {
                     (EventKind::TunnelUp, format!("packets are passing between this host and {host} again"))
                 }
             };
-            tracing::warn!("{what}");
-            self.handle.change(move |local| local.events.add(kind, what)).await?;
+            self.add_event(kind, what).await?;
         }
         Ok(())
     }

@@ -108,6 +108,10 @@ pub enum EventKind {
     TunnelDown,
     /// A tunnel that was down is carrying packets again.
     TunnelUp,
+    /// The line to another host loses packets, or keeps failing.
+    LineBad,
+    /// A bad line is steady again.
+    LineSteady,
     /// The packets to a host moved from VXLAN to a link, or back.
     PathChanged,
     /// A network was created on this host.

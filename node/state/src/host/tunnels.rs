@@ -4,19 +4,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gossip::id::HostId;
-use gossip::view::{Host, TunnelState};
+use gossip::view::{Host, LineFaults, TunnelState};
 use gossip::{Liveness, View};
 
 use super::model::Journal;
 
 /// The state of the tunnel to each host that is probed.
-pub type TunnelStates = BTreeMap<HostId, TunnelState>;
+pub type TunnelStates = BTreeMap<HostId, ProbedTunnel>;
+
+/// What the probes of one host add up to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbedTunnel {
+    /// Whether they are answered.
+    pub state: TunnelState,
+    /// What else is wrong.
+    pub line: Option<Arc<LineFaults>>,
+}
+
+impl From<TunnelState> for ProbedTunnel {
+    fn from(state: TunnelState) -> ProbedTunnel {
+        ProbedTunnel { state, line: None }
+    }
+}
 
 /// The view with the `new` states in place of the `old` ones.
 pub(super) fn replaced(view: Arc<View>, old: &TunnelStates, new: &TunnelStates) -> Arc<View> {
     let mut changes = new.clone();
     for id in old.keys() {
-        changes.entry(id.clone()).or_insert(TunnelState::Unknown);
+        changes.entry(id.clone()).or_insert(TunnelState::Unknown.into());
     }
     applied(view, &changes)
 }
@@ -37,19 +52,20 @@ fn depends_on_probes(host: &Host) -> bool {
 
 /// What an agent assumes until its first probes have ended.
 pub(super) fn stored(journal: &Journal) -> TunnelStates {
-    journal.host.paths.without_agent.iter().map(|id| (id.clone(), TunnelState::Answers)).collect()
+    journal.host.paths.without_agent.iter().map(|id| (id.clone(), TunnelState::Answers.into())).collect()
 }
 
 /// The view with these states. Healthy hosts stay untouched, so that successive views still share them.
 pub(super) fn applied(mut view: Arc<View>, tunnels: &TunnelStates) -> Arc<View> {
-    for (id, state) in tunnels {
+    for (id, probed) in tunnels {
         let Some(host) = view.hosts.get(id) else { continue };
-        let is_healthy = host.liveness == Liveness::Alive && *state == TunnelState::Answers;
-        let tunnel =
-            if is_healthy || view.removed_hosts.contains_key(id) { TunnelState::Unknown } else { *state };
+        let is_removed = view.removed_hosts.contains_key(id);
+        let is_healthy = host.liveness == Liveness::Alive && probed.state == TunnelState::Answers;
+        let tunnel = if is_healthy || is_removed { TunnelState::Unknown } else { probed.state };
+        let line = probed.line.clone().filter(|_| !is_removed);
 
-        if tunnel != host.tunnel {
-            let host = Host { tunnel, ..host.clone() };
+        if tunnel != host.tunnel || line != host.line {
+            let host = Host { tunnel, line, ..host.clone() };
             Arc::make_mut(&mut view).hosts.insert(id.clone(), host);
         }
     }

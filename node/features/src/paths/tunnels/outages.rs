@@ -1,16 +1,21 @@
 //! Which tunnels have been silent for long enough to report it. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gossip::id::HostId;
 use tokio::time::Instant;
 
+use crate::paths::report::LineDetail;
+
 /// The results of the latest tunnel probes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tunnels {
-    /// Live hosts that the latest datagram has not reached.
+    /// Live hosts that have not answered the latest probe.
     pub(crate) silent: BTreeMap<HostId, Silence>,
+    /// Live hosts that have answered only pings, at least twice in a row. Only a port probe can tell whether UDP is lost.
+    pub(crate) without_udp: BTreeSet<HostId>,
+    pub(crate) lines: BTreeMap<HostId, LineDetail>,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -10,9 +10,9 @@ use gossip::id::HostId;
 use gossip::view::TunnelState;
 use gossip::{Liveness, Timings};
 use netplumb::kernel::TunnelReply;
-use node_state::host::TunnelStates;
 use tokio::time::Instant;
 
+use super::lines::Lines;
 use super::targets::{TunnelTarget, TunnelTargets};
 
 /// How many probes run at a time, and how many of those may be routine. Each has up to ten sockets.
@@ -20,6 +20,8 @@ const RUNNING_MAX: usize = 128;
 const ROUTINE_MAX: usize = 64;
 /// How many probes in a row must be lost, unless the agent has fallen silent too.
 const LOSSES_MIN: u32 = 2;
+/// The same for a host that calls avoid already. Its names outlast the short outages of a bad line.
+const AVOIDED_LOSSES_MIN: u32 = 4;
 
 pub(super) struct ProbeSchedule {
     hosts: BTreeMap<HostId, ProbeHistory>,
@@ -35,7 +37,10 @@ struct ProbeHistory {
     is_in_doubt: bool,
     /// Whether the next probe must not wait for its turn.
     is_urgent: bool,
+    /// Whether a probe or a burst is under way. They take turns, so that an outage is seen only once.
     is_running: bool,
+    is_avoided: bool,
+    doubts_network: bool,
     probed_at_tick: Option<u64>,
     answered_at: Option<Instant>,
     /// How many probes were lost since, and when the last one was.
@@ -118,9 +123,9 @@ impl ProbeSchedule {
             TunnelReply::Lost => {
                 history.losses = history.losses.saturating_add(1);
                 history.lost_at = Some(now);
-                history.is_urgent |= history.losses < LOSSES_MIN;
+                history.is_urgent |= history.losses < history.losses_min();
             }
-            TunnelReply::PingOnly | TunnelReply::Udp => {
+            TunnelReply::Answered(_) => {
                 history.answered_at = Some(now);
                 history.losses = 0;
                 // An answer may be older than the doubt that has come up during its probe.
@@ -129,17 +134,40 @@ impl ProbeSchedule {
         }
     }
 
-    pub(super) fn states(&self) -> TunnelStates {
-        let states = self.hosts.iter().map(|(id, history)| (id.clone(), history.state(self.expiry)));
-        states.filter(|(_, state)| *state != TunnelState::Unknown).collect()
+    /// Takes in what is known about the line to each host.
+    pub(super) fn follow_lines(&mut self, lines: &Lines) {
+        for (id, history) in &mut self.hosts {
+            history.is_avoided = lines.is_avoided(id);
+            history.doubts_network = lines.doubts_network(id);
+        }
+    }
+
+    /// Returns false if a probe or a burst is under way.
+    pub(super) fn start_burst(&mut self, id: &HostId) -> bool {
+        self.hosts.get_mut(id).is_some_and(|history| !std::mem::replace(&mut history.is_running, true))
+    }
+
+    pub(super) fn end_burst(&mut self, id: &HostId, needs_probe: bool) {
+        if let Some(history) = self.hosts.get_mut(id) {
+            history.is_running = false;
+            history.is_urgent |= needs_probe;
+        }
+    }
+
+    pub(super) fn states(&self) -> impl Iterator<Item = (&HostId, TunnelState)> {
+        self.hosts.iter().map(|(id, history)| (id, history.state(self.expiry)))
     }
 }
 
 impl ProbeHistory {
+    fn losses_min(&self) -> u32 {
+        if self.is_avoided { AVOIDED_LOSSES_MIN } else { LOSSES_MIN }
+    }
+
     /// The number of ticks between two routine probes.
     fn period(&self, target: &TunnelTarget) -> u64 {
         let contradicts_agent = self.is_agent_heard != (self.losses == 0);
-        if contradicts_agent || self.probed_at_tick.is_none() {
+        if contradicts_agent || self.doubts_network || self.probed_at_tick.is_none() {
             1
         } else if target.is_remote {
             6
@@ -153,11 +181,13 @@ impl ProbeHistory {
         let has_recent_answer =
             self.answered_at.is_some_and(|at| self.losses < LOSSES_MIN || self.lost_at < Some(at + expiry));
         // When half of a large region dies, old answers must not keep its names until each host has had its turn.
-        let lacks_probe = self.is_in_doubt && !self.is_running && !self.is_expired;
+        let lacks_probe = self.is_in_doubt && !self.is_running && !self.is_expired && !self.is_avoided;
 
         if self.is_expired && !has_recent_answer {
             TunnelState::Unknown
-        } else if self.losses >= LOSSES_MIN || (self.is_in_doubt && self.losses > 0) {
+        } else if self.losses >= self.losses_min()
+            || (self.is_in_doubt && self.losses > 0 && !self.is_avoided)
+        {
             TunnelState::Silent
         } else if has_recent_answer && !lacks_probe {
             TunnelState::Answers

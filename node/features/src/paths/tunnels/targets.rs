@@ -9,18 +9,34 @@ use netplumb::kernel::ProbePair;
 use node_state::host::HostState;
 use node_state::host::model::Entry;
 
-/// Several pairs, so that one broken member or network does not condemn a host.
-const PAIRS_MAX: usize = 4;
+/// Several pairs, so that one broken member does not condemn a host.
 const PAIRS_PER_MEMBER: usize = 2;
 const OWN_MEMBERS_PER_NETWORK: usize = 2;
 
 /// A host that shares a network with this one.
 #[derive(Debug, Clone)]
 pub(super) struct TunnelTarget {
+    pub(super) generation: u64,
     pub(super) liveness: Liveness,
     /// Whether this host or that one is remote. Its line may be metered.
     pub(super) is_remote: bool,
+    /// In the order of this host's oldest members. Never empty.
+    pub(super) networks: Vec<SharedNetwork>,
+}
+
+/// A network in which both hosts have members.
+#[derive(Debug, Clone)]
+pub(super) struct SharedNetwork {
+    pub(super) id: NetworkId,
+    /// The oldest first. Never empty.
     pub(super) pairs: Vec<ProbePair>,
+}
+
+impl TunnelTarget {
+    /// None if a member of the pair has left.
+    pub(super) fn network_of(&self, pair: &ProbePair) -> Option<NetworkId> {
+        self.networks.iter().find(|network| network.pairs.contains(pair)).map(|network| network.id)
+    }
 }
 
 pub(super) type TunnelTargets = BTreeMap<HostId, TunnelTarget>;
@@ -34,12 +50,15 @@ pub(super) fn find(local: &HostState, closed: &ClosedPairs) -> TunnelTargets {
     own.retain(|entry| !entry.is_cut_off);
     own.sort_by_key(|entry| entry.counter);
 
+    let mut by_network = BTreeMap::<NetworkId, Vec<&Entry>>::new();
+    for entry in &own {
+        by_network.entry(entry.network).or_default().push(entry);
+    }
+
     let mut targets = TunnelTargets::new();
-    let mut used = BTreeMap::<NetworkId, usize>::new();
-    for entry in own {
-        let count = used.entry(entry.network).or_default();
-        *count += 1;
-        if *count <= OWN_MEMBERS_PER_NETWORK {
+    for oldest in own {
+        let entries = by_network.remove(&oldest.network).unwrap_or_default();
+        for entry in entries.into_iter().take(OWN_MEMBERS_PER_NETWORK) {
             add_pairs(local, entry, closed, &mut targets);
         }
     }
@@ -60,13 +79,19 @@ fn add_pairs(local: &HostState, entry: &Entry, closed: &ClosedPairs, targets: &m
         }
 
         let target = targets.entry(holder.host.clone()).or_insert_with(|| TunnelTarget {
+            generation: host.generation,
             liveness: host.liveness,
             is_remote: local.here.links.is_remote_pair(host),
-            pairs: Vec::new(),
+            networks: Vec::new(),
         });
-        let from_member = target.pairs.iter().filter(|pair| pair.from == entry.member.as_str()).count();
-        if target.pairs.len() < PAIRS_MAX && from_member < PAIRS_PER_MEMBER {
-            target.pairs.push(pair);
+        match target.networks.last_mut().filter(|network| network.id == entry.network) {
+            None => target.networks.push(SharedNetwork { id: entry.network, pairs: vec![pair] }),
+            Some(network) => {
+                let from_member = network.pairs.iter().filter(|other| other.from == pair.from).count();
+                if from_member < PAIRS_PER_MEMBER {
+                    network.pairs.push(pair);
+                }
+            }
         }
     }
 }

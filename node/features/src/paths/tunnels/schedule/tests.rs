@@ -1,4 +1,5 @@
 use super::*;
+use crate::paths::tunnels::fixtures::{answered, ping_only, target};
 
 /// Hosts that all fare the same.
 struct ProbedRegion {
@@ -11,7 +12,7 @@ impl ProbedRegion {
     /// All hosts are alive, and have answered.
     fn new(hosts: usize) -> ProbedRegion {
         let now = Instant::now();
-        let target = TunnelTarget { liveness: Liveness::Alive, is_remote: false, pairs: Vec::new() };
+        let target = target(1);
         let targets =
             (0..hosts).map(|number| (format!("h{number}").parse().unwrap(), target.clone())).collect();
         let schedule = ProbeSchedule::new(&Timings::of(Duration::from_millis(500)), &BTreeSet::new(), now);
@@ -19,7 +20,7 @@ impl ProbedRegion {
         let mut region = ProbedRegion { schedule, targets, now };
         region.turn(Liveness::Alive);
         for _ in 0..hosts.div_ceil(ROUTINE_MAX) {
-            region.probe(TunnelReply::Udp);
+            region.probe(answered());
         }
         assert_eq!(region.states(), vec![TunnelState::Answers; hosts]);
         region
@@ -47,7 +48,8 @@ impl ProbedRegion {
     }
 
     fn states(&self) -> Vec<TunnelState> {
-        self.schedule.states().into_values().collect()
+        let states = self.schedule.states().map(|(_, state)| state);
+        states.filter(|state| *state != TunnelState::Unknown).collect()
     }
 }
 
@@ -56,16 +58,16 @@ fn only_two_lost_probes_in_a_row_silence_a_tunnel() {
     for liveness in [Liveness::Alive, Liveness::Dead] {
         let mut region = ProbedRegion::new(1);
         region.turn(liveness);
-        region.probe(TunnelReply::Udp);
+        region.probe(answered());
 
-        for reply in [TunnelReply::Lost, TunnelReply::PingOnly, TunnelReply::NotSent, TunnelReply::Lost] {
+        for reply in [TunnelReply::Lost, ping_only(), TunnelReply::NotSent, TunnelReply::Lost] {
             region.probe(reply.clone());
             assert_eq!(region.states(), [TunnelState::Answers], "{liveness:?}, after {reply:?}");
         }
         assert_eq!(region.probe(TunnelReply::Lost), 0);
         assert_eq!(region.states(), [TunnelState::Silent]);
 
-        region.probe(TunnelReply::Udp);
+        region.probe(answered());
         assert_eq!(region.states(), [TunnelState::Answers]);
     }
 }
@@ -94,7 +96,7 @@ fn probes_are_bounded_when_many_hosts_die_and_the_unprobed_keep_no_names() {
 fn an_expired_host_keeps_its_peers_through_a_short_outage_but_not_a_long_one() {
     let mut region = ProbedRegion::new(1);
     region.turn(Liveness::Expired);
-    for reply in [TunnelReply::Udp, TunnelReply::Lost, TunnelReply::Lost] {
+    for reply in [answered(), TunnelReply::Lost, TunnelReply::Lost] {
         region.probe(reply);
     }
 
@@ -109,10 +111,10 @@ fn an_expired_host_keeps_its_peers_through_a_short_outage_but_not_a_long_one() {
 #[test]
 fn a_dead_host_that_was_never_probed_does_not_wait_for_a_tick() {
     let mut region = ProbedRegion::new(1);
-    let target = TunnelTarget { liveness: Liveness::Dead, is_remote: false, pairs: Vec::new() };
+    let target = TunnelTarget { liveness: Liveness::Dead, ..target(1) };
     region.targets = [("new".parse().unwrap(), target)].into();
     region.turn(Liveness::Dead);
 
-    assert_eq!(region.probe(TunnelReply::Udp), 0);
+    assert_eq!(region.probe(answered()), 0);
     assert_eq!(region.states(), [TunnelState::Answers]);
 }
