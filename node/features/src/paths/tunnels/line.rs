@@ -25,6 +25,8 @@ const WITNESS_PINGS_MIN: u32 = 2 * BURST_PINGS as u32;
 
 /// So many pings that are lost in a row are an outage, and no loss.
 const OUTAGE_PINGS: usize = 20;
+/// The same for the attempts of a probe.
+const OUTAGE_ATTEMPTS: u32 = 2;
 /// So many outages within [`MEMORY`] make a line bad.
 const OUTAGES_MIN: usize = 3;
 /// How long a line is measured after an outage, because probes would miss the next short one.
@@ -53,7 +55,7 @@ pub(super) struct Line {
     /// The latest bursts, oldest first.
     bursts: VecDeque<BurstResult>,
     bursts_due: u32,
-    /// Whether the last ping of a burst was lost, and no probe has followed yet.
+    /// Whether the last ping of a burst was lost, and no probe has followed yet. An outage may have begun.
     ends_in_loss: bool,
     /// When each outage was noticed.
     outages: VecDeque<Instant>,
@@ -77,6 +79,14 @@ struct BurstResult {
 struct PingCount {
     sent: u32,
     lost: u32,
+}
+
+/// What an answered probe has lost.
+pub(super) struct ProbeLoss {
+    /// Whether the line may have lost a packet.
+    pub(super) is_suspicious: bool,
+    /// How many attempts the line has lost.
+    pub(super) lost_attempts: u32,
 }
 
 /// The time for which a line is bad.
@@ -109,20 +119,19 @@ impl BurstResult {
 }
 
 impl Line {
-    /// Takes in an answered probe. If `expects_loss`, the probe began in a network that is known to lose it.
-    pub(super) fn record_answer(&mut self, answer: &TunnelAnswer, expects_loss: bool, now: Instant) {
+    pub(super) fn record_answer(&mut self, answer: &TunnelAnswer, loss: ProbeLoss, now: Instant) {
         self.forget_old(now);
         self.note_round_trip(answer.round_trip);
 
-        // An outage can hide in the wait at the end of a burst.
-        if std::mem::take(&mut self.ends_in_loss) && answer.lost_attempts >= 3 {
+        self.ends_in_loss = false;
+        if loss.lost_attempts >= OUTAGE_ATTEMPTS {
             self.begin_outage(now);
         }
         self.end_outage(now);
 
         // A datagram that is never answered is no chance loss.
         let lacks_udp_again = self.pings_only > 0 && !answer.has_udp && answer.lost_attempts == 0;
-        let has_loss = !answer.is_lossless && !expects_loss && !lacks_udp_again;
+        let has_loss = loss.is_suspicious && !lacks_udp_again;
         if has_loss || self.spell.is_some() {
             self.measure(1);
         }
@@ -220,7 +229,9 @@ impl Line {
 
     fn note_fault(&mut self, now: Instant) {
         let loss = self.count_since(None).loss();
-        let is_flapping = self.outages.len() >= OUTAGES_MIN;
+        // Heavy loss causes short outages too.
+        let is_lossy = self.bursts.len() >= 2 && self.bursts.iter().all(BurstResult::is_doubtful);
+        let is_flapping = self.outages.len() >= OUTAGES_MIN && !is_lossy;
         let fault = if is_flapping { LineFault::Flapping } else { LineFault::Loss };
 
         let Some(spell) = &mut self.spell else {

@@ -67,9 +67,9 @@ impl Lines {
             TunnelReply::NotSent | TunnelReply::Closed(_) => {}
             TunnelReply::Lost => host.line.record_lost_probe(now),
             TunnelReply::Answered(answer) => {
-                host.line.record_answer(answer, host.turns.expects_miss(), now);
+                host.line.record_answer(answer, host.turns.loss_of_line(answer), now);
                 if let Some(network) = target.network_of(&answer.pair) {
-                    host.turns.record_answer(network);
+                    host.turns.record_answer(network, &answer.pair);
                 }
             }
         }

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::Liveness;
 use gossip::id::NetworkId;
-use netplumb::kernel::ProbePair;
+use netplumb::kernel::{ProbePair, TunnelAnswer};
 
+use super::line::ProbeLoss;
 use super::targets::{SharedNetwork, TunnelTarget};
 
 /// A network is silent when this many probes in a row have begun in it, and were answered only in another.
@@ -22,8 +23,10 @@ pub(super) struct NetworkTurns {
     turn: usize,
     /// The network in which the latest probe began.
     probed: Option<NetworkId>,
-    /// The network in which the latest answer came.
-    answering: Option<NetworkId>,
+    /// The pair that gave the latest answer.
+    answering: Option<ProbePair>,
+    /// How many attempts of the latest probe come before one with that pair.
+    unproven_attempts: u32,
     misses: BTreeMap<NetworkId, u32>,
 }
 
@@ -40,16 +43,29 @@ impl NetworkTurns {
         // A silent agent adds no peers for new members, so a miss would say nothing about the network.
         self.probed = (target.liveness == Liveness::Alive).then_some(first.id);
 
+        let mut pairs = self.best_first(first);
         let mut others = Vec::from_iter(target.networks.iter().filter(|other| other.id != first.id));
-        if others.is_empty() {
-            return first.pairs.clone();
+        if !others.is_empty() {
+            pairs = vec![pairs[0].clone(), pairs[pairs.len() - 1].clone()];
+            others.sort_by_key(|other| (!self.has_answered(other), self.misses.contains_key(&other.id)));
+            for (attempt, other) in others.iter().cycle().take(FALLBACKS_MAX).enumerate() {
+                pairs.push(self.best_first(other).swap_remove(attempt / others.len() % other.pairs.len()));
+            }
         }
 
-        others.sort_by_key(|other| (Some(other.id) != self.answering, self.misses.contains_key(&other.id)));
-        let mut pairs = vec![first.pairs[0].clone(), first.pairs[first.pairs.len() - 1].clone()];
-        for (attempt, other) in others.iter().cycle().take(FALLBACKS_MAX).enumerate() {
-            pairs.push(other.pairs[attempt / others.len() % other.pairs.len()].clone());
-        }
+        let proven = pairs.iter().position(|pair| Some(pair) == self.answering.as_ref());
+        self.unproven_attempts = proven.map_or(u32::MAX, |attempt| attempt as u32);
+        pairs
+    }
+
+    fn has_answered(&self, network: &SharedNetwork) -> bool {
+        self.answering.as_ref().is_some_and(|pair| network.pairs.contains(pair))
+    }
+
+    /// A broken member must not cost every probe its first attempt.
+    fn best_first(&self, network: &SharedNetwork) -> Vec<ProbePair> {
+        let mut pairs = network.pairs.clone();
+        pairs.sort_by_key(|pair| Some(pair) != self.answering.as_ref());
         pairs
     }
 
@@ -72,14 +88,18 @@ impl NetworkTurns {
         }
     }
 
-    /// Whether the latest probe began in a network that has missed its turn before.
-    pub(super) fn expects_miss(&self) -> bool {
-        self.probed.is_some_and(|network| self.misses.contains_key(&network))
+    /// What the latest probe has lost. A pair that has not answered lately may be broken, which is no fault of the line.
+    pub(super) fn loss_of_line(&self, answer: &TunnelAnswer) -> ProbeLoss {
+        let expects_miss = self.probed.is_some_and(|network| self.misses.contains_key(&network));
+        ProbeLoss {
+            is_suspicious: !answer.is_lossless && !expects_miss,
+            lost_attempts: answer.lost_attempts.saturating_sub(self.unproven_attempts),
+        }
     }
 
-    /// Notes the network in which the latest probe was answered.
-    pub(super) fn record_answer(&mut self, network: NetworkId) {
-        self.answering = Some(network);
+    /// Notes the pair that has answered the latest probe, and its network.
+    pub(super) fn record_answer(&mut self, network: NetworkId, pair: &ProbePair) {
+        self.answering = Some(pair.clone());
         self.misses.remove(&network);
         if let Some(missed) = self.probed.take().filter(|probed| *probed != network) {
             let misses = self.misses.entry(missed).or_default();

@@ -1,14 +1,13 @@
 use super::*;
-use crate::paths::tunnels::fixtures::{network, target};
+use crate::paths::tunnels::fixtures::{lossless_answer, network, target};
 
 /// Runs probes, which the first pair outside the `broken` networks answers. Returns how many were lost.
 fn probe(turns: &mut NetworkTurns, target: &TunnelTarget, broken: &[NetworkId], probes: u32) -> u32 {
     let mut lost = 0;
     for _ in 0..probes {
         let pairs = turns.next_pairs(target);
-        let mut networks = pairs.iter().filter_map(|pair| target.network_of(pair));
-        match networks.find(|network| !broken.contains(network)) {
-            Some(network) => turns.record_answer(network),
+        match pairs.iter().find(|pair| !broken.contains(&target.network_of(pair).unwrap())) {
+            Some(pair) => turns.record_answer(target.network_of(pair).unwrap(), pair),
             None => lost += 1,
         }
     }
@@ -58,4 +57,22 @@ fn a_network_that_is_no_longer_shared_is_forgotten() {
 
     turns.follow(&target(1));
     assert_eq!(turns.silent(), [].into());
+}
+
+#[test]
+fn broken_members_cost_one_probe_and_are_no_outage() {
+    let mut target = target(1);
+    let working = target.networks[0].pairs[0].clone();
+    for name in ["broken-1", "broken-2", "broken-3"] {
+        target.networks[0].pairs.insert(0, ProbePair { from: name.to_owned(), ..working.clone() });
+    }
+    let late = TunnelAnswer { lost_attempts: 3, is_lossless: false, ..lossless_answer() };
+    let mut turns = NetworkTurns::default();
+
+    assert_eq!(turns.next_pairs(&target)[3], working);
+    assert_eq!(turns.loss_of_line(&late).lost_attempts, 0);
+    turns.record_answer(network(0), &working);
+
+    assert_eq!(turns.next_pairs(&target)[0], working);
+    assert_eq!(turns.loss_of_line(&late).lost_attempts, 3);
 }
