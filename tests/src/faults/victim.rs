@@ -2,8 +2,10 @@
 //!
 //! The victim runs the only `db`, and one of two `web`. `stable-db` and `stable-web` are the same with stable addresses.
 
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -54,9 +56,15 @@ impl CalledApp {
     /// Starts it, with more options for `warren attach`.
     #[track_caller]
     pub fn start(host: &Host, app: &str, options: &[&str]) -> CalledApp {
+        CalledApp::start_in("shop", host, app, options)
+    }
+
+    /// Like [`start`](Self::start), in another network.
+    #[track_caller]
+    pub fn start_in(network: &str, host: &Host, app: &str, options: &[&str]) -> CalledApp {
         let container = host.container(app);
         let _echo = Echo::serve(container.netns(), &format!("{app}-on-{}", host.name()), CALL_PORT);
-        let attached = container.attach("shop", app, options).json().into();
+        let attached = container.attach(network, app, options).json().into();
         CalledApp { _echo, container, attached }
     }
 }
@@ -68,7 +76,7 @@ pub struct VictimRegion {
     pub client: CalledApp,
     /// The only `db`.
     pub db: CalledApp,
-    _others: Vec<CalledApp>,
+    others: Vec<CalledApp>,
     /// The client's host, which is an issuer.
     pub near: Host,
     /// The host that fails.
@@ -103,7 +111,7 @@ impl VictimRegion {
             flapping: Mutex::default(),
             client,
             db,
-            _others: others,
+            others,
             near,
             victim,
             spare,
@@ -182,6 +190,23 @@ impl VictimRegion {
         self.victim.netns().run(&format!("nft table inet fault {{ {chain} ; }}"));
     }
 
+    /// Makes the victim's cable drop the VXLAN packets of one network.
+    pub fn block_network(&self, name: &str) {
+        let networks = self.near.warren(&["network", "ls", "-o", "json"]).rows();
+        let network = networks.iter().find(|row| row["name"] == name).expect("the network exists");
+        self.victim.drop_on_cable(&format!("udp dport 4789 @th,96,24 {}", network["vni"]));
+    }
+
+    /// Leaves the binding namespaces of the victim's members no budget for ICMP errors.
+    pub fn spend_icmp_budget(&self) {
+        for app in self.others.iter().chain([&self.db]) {
+            let binding = self.victim.inner(&format!("bind-{}", app.attached.member));
+            if binding.path().exists() {
+                binding.enter(spend_icmp_budget).expect("the sysctls can be written");
+            }
+        }
+    }
+
     /// Waits until `warren hosts` on the client's host shows this value for the victim.
     #[track_caller]
     pub fn wait_for(&self, field: &str, value: &str) {
@@ -206,4 +231,16 @@ impl VictimRegion {
             want(has_all && calls.iter().all(|call| call.server.is_ok()), &calls)
         });
     }
+}
+
+fn spend_icmp_budget() -> io::Result<()> {
+    // Before Linux 6.12, the budget is the whole machine's, and only the limit for each peer is the namespace's own.
+    fs::write("/proc/sys/net/ipv4/icmp_ratelimit", "100000000")?;
+    for name in ["icmp_msgs_per_sec", "icmp_msgs_burst"] {
+        let path = Path::new("/proc/sys/net/ipv4").join(name);
+        if path.exists() {
+            fs::write(path, "0")?;
+        }
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::Host;
 use crate::netns::Netns;
+use crate::underlay::line::{Line, LineShape};
 
 /// Creates a veth pair between a switch port and the host's `eth0`.
 pub(crate) fn connect(underlay: &Netns, number: u8, mtu: u32, (netns, address): (&Netns, IpAddr)) {
@@ -43,6 +44,11 @@ fn drop_arrivals(netns: &Netns, device: &str, packets: &str) {
 impl Host {
     pub(crate) fn switch_port(&self) -> SwitchPort {
         SwitchPort { switch: self.site.underlay.clone(), name: format!("p{}", self.number) }
+    }
+
+    /// Puts a line between the host and the lab's switch.
+    pub fn insert_line(&self, shape: LineShape) -> Line {
+        Line::insert(&self.site.underlay, self.number, shape)
     }
 
     /// Makes the cable lose this percentage of the packets in each direction.

@@ -1,5 +1,6 @@
 //! Crashes, restarts, interference and bad input.
 
+pub mod bad_lines;
 mod boot;
 mod chaos;
 mod cold_start;

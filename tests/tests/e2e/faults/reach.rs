@@ -20,7 +20,7 @@ fn assert_all_answered(caller: Caller, during: VictimFault) {
 
 /// Waits until the other `web` gets all calls, with plain and stable addresses.
 #[track_caller]
-fn wait_until_victim_is_avoided(region: &VictimRegion) {
+pub(super) fn wait_until_victim_is_avoided(region: &VictimRegion) {
     eventually(seconds(10), "the spare host gets all calls", || {
         let caller = Caller::start(region.client.container.netns(), vec!["web".into(), "stable-web".into()]);
         pause(patience(seconds(1)));
@@ -30,7 +30,7 @@ fn wait_until_victim_is_avoided(region: &VictimRegion) {
 }
 
 #[track_caller]
-fn wait_for_addresses(region: &VictimRegion, name: &str, apps: &[&CalledApp]) {
+pub(super) fn wait_for_addresses(region: &VictimRegion, name: &str, apps: &[&CalledApp]) {
     let expected = Vec::from_iter(apps.iter().map(|app| IpAddr::from(app.attached.address)));
     eventually(seconds(15), &format!("{name} resolves to {expected:?}"), || {
         let found = region.client.container.addresses(name);

@@ -64,6 +64,15 @@ mod v0_9_0 {
     fn only_a_new_engine_stands_in_and_only_for_a_new_agent() {
         crate::dns::stand_in::handover::mix_with(&Release::V0_9_0.binary());
     }
+
+    #[test]
+    fn an_old_host_that_loses_packets_is_named_and_avoided() {
+        crate::faults::bad_lines::suffer_loss(|host| {
+            if host.name() == "victim" {
+                host.install(&Release::V0_9_0.binary());
+            }
+        });
+    }
 }
 
 mod v0_8_0 {
