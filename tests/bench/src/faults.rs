@@ -1,20 +1,23 @@
 //! What a client suffers while the host of its servers fails, or all agents do. Each fault has a region of its own, and all run at once.
 
 mod all_agents;
+mod healthy;
+mod lines;
 pub mod rehearsed;
 
 use std::io;
 use std::time::Duration;
 
+use tests::checks::findings::findings;
 use tests::faults::victim::{VictimFault, VictimRegion};
 use tests::wait::pause;
 use tests::workloads::calls::Call;
-use tests::{Lab, seconds};
+use tests::{Host, Lab, seconds};
 
 use self::all_agents::AgentsFault;
 use crate::report::Row;
 
-pub const PARTS: [&str; 2] = ["victim", "agents"];
+pub const PARTS: [&str; 4] = ["victim", "agents", "lines", "healthy"];
 
 /// A call that takes this long has waited for the victim.
 const SLOW: Duration = Duration::from_secs(1);
@@ -36,8 +39,12 @@ const fn of_datapath(name: &'static str, fault: VictimFault, target_s: f64) -> F
 }
 
 pub fn measure() -> io::Result<Vec<Row>> {
-    let minutes: u64 =
-        std::env::var("MINUTES").map_or(Ok(18), |text| text.parse()).map_err(io::Error::other)?;
+    // It takes an hour and the whole machine, so it runs only on request.
+    if std::env::var("PART").is_ok_and(|part| part == "healthy") {
+        return healthy::measure(seconds(60 * minutes_or(60)?));
+    }
+
+    let minutes = minutes_or(18)?;
     let cases = [
         of_agent("agent stopped", VictimFault::StoppedAgent, 60 * minutes),
         of_agent("agent frozen", VictimFault::FrozenAgent, 120),
@@ -62,12 +69,21 @@ pub fn measure() -> io::Result<Vec<Row>> {
             pause(seconds(5));
         }
 
+        for case in lines::CASES.iter().filter(|_| is_wanted("lines")) {
+            runs.push(scope.spawn(case));
+            pause(seconds(5));
+        }
+
         let mut rows = Vec::new();
         for run in runs {
             rows.extend(run.join().map_err(|_| io::Error::other("a region has failed"))?);
         }
         Ok(rows)
     })
+}
+
+fn minutes_or(default: u64) -> io::Result<u64> {
+    std::env::var("MINUTES").map_or(Ok(default), |text| text.parse()).map_err(io::Error::other)
 }
 
 fn run(case: &FaultCase) -> Vec<Row> {
@@ -98,6 +114,12 @@ fn run(case: &FaultCase) -> Vec<Row> {
         rows.push(Row::figure(metric, "s", last.as_secs_f64()).at_most(target_s));
     }
     rows
+}
+
+/// The messages of a host's findings. The region has only one issuer by design.
+fn faults_of(host: &Host) -> Vec<String> {
+    let faults = findings(host).into_iter().filter(|finding| finding.code != "issuer-single");
+    faults.map(|finding| finding.message).collect()
 }
 
 fn is_wanted(part: &str) -> bool {
