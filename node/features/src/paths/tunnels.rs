@@ -264,8 +264,9 @@ impl TunnelProber {
         let has_pair = self.targets.get(&host).is_some_and(|target| target.network_of(&pair).is_some());
         let replies = replies.filter(|_| has_pair);
         if let Some(replies) = &replies {
-            let lost = replies.iter().filter(|reply| reply.is_none()).count();
-            tracing::debug!(%host, lost, sent = replies.len(), "a burst of pings has ended");
+            let round_trips_ms =
+                Vec::from_iter(replies.iter().map(|reply| reply.map(|time| time.as_millis())));
+            tracing::debug!(%host, ?round_trips_ms, "a burst of pings has ended");
             self.lines.record_burst(&self.handle.host, &host, replies, Instant::now());
         }
         self.schedule.end_burst(&host, replies.is_none() || self.lines.is_under_study(&host));

@@ -14,8 +14,10 @@ pub(super) const PING_PAUSE: Duration = Duration::from_millis(20);
 
 /// The share of lost round trips that makes a line bad. A loss of 2 % in each direction gives 4 %, and one of 10 % gives 19 %.
 const LOSS_MIN: f64 = 0.11;
-/// The same if packets wait in a queue. A full line drops packets too, and moving its calls would only fill the next one.
-const QUEUED_LOSS_MIN: f64 = 0.3;
+/// The same if round trips have become longer, but steady. That may be a detour, or a queue that never drains.
+const DELAYED_LOSS_MIN: f64 = 0.3;
+/// How long a full line is not measured again, because pings would only add to its load.
+const FULL_PAUSE: Duration = Duration::from_secs(20);
 /// How many pings must be lost, so that chance does not make a line bad.
 const LOST_PINGS_MIN: u32 = 30;
 /// How many bursts count.
@@ -71,8 +73,17 @@ pub(super) struct Line {
 struct BurstResult {
     at: Instant,
     count: PingCount,
-    /// The loss that is too much for a line with this burst's round trip.
-    loss_min: f64,
+    delay: AddedDelay,
+}
+
+/// How the round trips of a burst compare with the shortest of its line.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AddedDelay {
+    None,
+    Steady,
+    /// The packets wait in a queue, so the line is full. Bulk transfers can make it drop half of the pings, and moving its
+    /// calls would only fill the next line.
+    Varying,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -108,30 +119,48 @@ impl PingCount {
 }
 
 impl BurstResult {
+    /// The loss that is too much for this line.
+    fn loss_min(&self) -> f64 {
+        match self.delay {
+            AddedDelay::None => LOSS_MIN,
+            AddedDelay::Steady => DELAYED_LOSS_MIN,
+            AddedDelay::Varying => f64::INFINITY,
+        }
+    }
+
     /// Whether the line may be bad. The bar is lower than for the verdict, because one burst is a small sample.
     fn is_doubtful(&self) -> bool {
-        self.count.loss() >= self.loss_min * 2.0 / 3.0
+        self.count.loss() >= self.loss_min() * 2.0 / 3.0
     }
 
     fn is_lossy(&self) -> bool {
-        self.count.loss() >= self.loss_min
+        self.count.loss() >= self.loss_min()
     }
+}
+
+fn is_delayed(round_trip: Duration, shortest: Duration) -> bool {
+    round_trip > shortest * 5 / 4 + Duration::from_millis(5)
 }
 
 impl Line {
     pub(super) fn record_answer(&mut self, answer: &TunnelAnswer, loss: ProbeLoss, now: Instant) {
         self.forget_old(now);
-        self.note_round_trip(answer.round_trip);
+        let shortest = self.note_round_trip(answer.round_trip);
 
         self.ends_in_loss = false;
-        if loss.lost_attempts >= OUTAGE_ATTEMPTS {
+        // A full line loses a few packets in a row by chance.
+        if loss.lost_attempts >= OUTAGE_ATTEMPTS && !is_delayed(answer.round_trip, shortest) {
             self.begin_outage(now);
         }
         self.end_outage(now);
 
         // A datagram that is never answered is no chance loss.
         let lacks_udp_again = self.pings_only > 0 && !answer.has_udp && answer.lost_attempts == 0;
-        let has_loss = loss.is_suspicious && !lacks_udp_again;
+        let is_full = self
+            .bursts
+            .back()
+            .is_some_and(|burst| burst.delay == AddedDelay::Varying && now < burst.at + FULL_PAUSE);
+        let has_loss = loss.is_suspicious && !lacks_udp_again && !is_full;
         if has_loss || self.spell.is_some() {
             self.measure(1);
         }
@@ -172,9 +201,14 @@ impl Line {
         round_trips.sort();
         let Some(median) = round_trips.get(round_trips.len() / 2).copied() else { return };
         let shortest = self.note_round_trip(round_trips[0]);
-        let is_queued = median > shortest * 5 / 4 + Duration::from_millis(5);
-        let loss_min = if is_queued { QUEUED_LOSS_MIN } else { LOSS_MIN };
-        self.add_burst(BurstResult { at: now, count, loss_min });
+        let delay = if !is_delayed(median, shortest) {
+            AddedDelay::None
+        } else if median - round_trips[0] < (median - shortest) / 100 {
+            AddedDelay::Steady
+        } else {
+            AddedDelay::Varying
+        };
+        self.add_burst(BurstResult { at: now, count, delay });
     }
 
     /// Returns the shortest round trip so far.
@@ -195,8 +229,8 @@ impl Line {
 
         let total = self.count_since(None);
         let is_new_fault =
-            self.bursts.len() >= 2 && total.lost >= LOST_PINGS_MIN && total.loss() >= burst.loss_min;
-        let is_lasting_fault = self.spell.is_some() && total.loss() >= burst.loss_min * 2.0 / 3.0;
+            self.bursts.len() >= 2 && total.lost >= LOST_PINGS_MIN && total.loss() >= burst.loss_min();
+        let is_lasting_fault = self.spell.is_some() && total.loss() >= burst.loss_min() * 2.0 / 3.0;
         if burst.is_doubtful() && (is_new_fault || is_lasting_fault) {
             self.note_fault(burst.at);
         }
@@ -301,7 +335,7 @@ impl Line {
 
     /// Whether pings pass, but datagrams are not answered. Loss would explain that too.
     pub(super) fn lacks_udp(&self) -> bool {
-        self.pings_only >= 2 && !self.is_doubtful()
+        self.pings_only >= 2 && self.loss() < LOSS_MIN
     }
 
     pub(super) fn is_avoided(&self) -> bool {

@@ -21,13 +21,16 @@ const SEEDS: u64 = 50;
 struct LineCondition {
     /// In each direction.
     loss: f64,
-    queue: Duration,
+    delay: Duration,
+    /// How much of the delay varies.
+    jitter: f64,
     /// Whether it is down for three seconds of every five.
     flaps: bool,
     is_down: bool,
 }
 
-const GOOD: LineCondition = LineCondition { loss: 0.0, queue: Duration::ZERO, flaps: false, is_down: false };
+const GOOD: LineCondition =
+    LineCondition { loss: 0.0, delay: Duration::ZERO, jitter: 0.0, flaps: false, is_down: false };
 const FLAPPING: LineCondition = LineCondition { flaps: true, ..GOOD };
 const DOWN: LineCondition = LineCondition { is_down: true, ..GOOD };
 
@@ -163,7 +166,7 @@ impl MeasuredRegion {
         let line = self.conditions.get(host).copied().unwrap_or_default();
         let is_down = line.is_down || (line.flaps && (STEP * self.steps + delay).as_secs() % 5 < 3);
         let arrives = !is_down && self.rng.random_bool((1.0 - line.loss).powi(2));
-        arrives.then_some(ROUND_TRIP + line.queue)
+        arrives.then_some(ROUND_TRIP + line.delay.mul_f64(1.0 - line.jitter * self.rng.random::<f64>()))
     }
 
     fn probe(&mut self, host: HostId) {
@@ -249,7 +252,8 @@ fn the_loss_is_that_of_round_trips() {
 
 #[test]
 fn slight_loss_and_a_full_line_are_never_bad() {
-    let full = LineCondition { loss: 0.08, queue: Duration::from_millis(40), ..GOOD };
+    // As measured beside eight BBR streams in each direction.
+    let full = LineCondition { loss: 0.22, delay: Duration::from_millis(200), jitter: 0.05, ..GOOD };
     for seed in 0..SEEDS / 5 {
         let mut region = MeasuredRegion::new(seed, &HOSTS);
         region.set(&["b", "c"], lossy(0.02));
@@ -285,6 +289,13 @@ fn hosts_that_share_their_loss_are_singled_out_together() {
         assert_eq!(region.ever_avoided.len(), 2, "seed {seed}");
         assert!(region.detail("c").avoided, "seed {seed}");
     }
+}
+
+#[test]
+fn heavy_loss_on_a_detour_is_avoided() {
+    let mut region = MeasuredRegion::new(1, &HOSTS);
+    region.set(&["b"], LineCondition { delay: Duration::from_millis(100), ..lossy(0.3) });
+    assert!(region.seconds_until_avoided("b", true) <= 20);
 }
 
 #[test]
