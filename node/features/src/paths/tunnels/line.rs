@@ -16,8 +16,8 @@ pub(super) const PING_PAUSE: Duration = Duration::from_millis(20);
 const LOSS_MIN: f64 = 0.11;
 /// The same if round trips have become longer, but steady. That may be a detour, or a queue that never drains.
 const DELAYED_LOSS_MIN: f64 = 0.3;
-/// How long a full line is not measured again, because pings would only add to its load.
-const FULL_PAUSE: Duration = Duration::from_secs(20);
+/// How long a lost packet starts no burst, after one that could tell nothing.
+const REST: Duration = Duration::from_secs(20);
 /// How many pings must be lost, so that chance does not make a line bad.
 const LOST_PINGS_MIN: u32 = 30;
 /// How many bursts count.
@@ -64,6 +64,7 @@ pub(super) struct Line {
     /// When the outage was noticed that has not ended.
     out_since: Option<Instant>,
     watched_until: Option<Instant>,
+    rests_until: Option<Instant>,
     pub(super) spell: Option<BadSpell>,
     relapses: u32,
     recovered_at: Option<Instant>,
@@ -156,11 +157,8 @@ impl Line {
 
         // A datagram that is never answered is no chance loss.
         let lacks_udp_again = self.pings_only > 0 && !answer.has_udp && answer.lost_attempts == 0;
-        let is_full = self
-            .bursts
-            .back()
-            .is_some_and(|burst| burst.delay == AddedDelay::Varying && now < burst.at + FULL_PAUSE);
-        let has_loss = loss.is_suspicious && !lacks_udp_again && !is_full;
+        let is_resting = self.rests_until.is_some_and(|until| now < until);
+        let has_loss = loss.is_suspicious && !lacks_udp_again && !is_resting;
         if has_loss || self.spell.is_some() {
             self.measure(1);
         }
@@ -182,6 +180,15 @@ impl Line {
     }
 
     pub(super) fn record_burst(&mut self, replies: &BurstReplies, now: Instant) {
+        self.ends_in_loss = replies.last().is_some_and(Option::is_none);
+        let mut round_trips = Vec::from_iter(replies.iter().flatten().copied());
+        round_trips.sort();
+        let Some(median) = round_trips.get(round_trips.len() / 2).copied() else {
+            // Something may drop only pings. If the line is down, the next probe finds that.
+            self.rests_until = Some(now + REST);
+            return;
+        };
+
         let mut count = PingCount::default();
         for run in replies.chunk_by(|one, next| one.is_some() == next.is_some()) {
             let length = run.len() as u32;
@@ -195,17 +202,14 @@ impl Line {
                 count.lost += length;
             }
         }
-        self.ends_in_loss = replies.last().is_some_and(Option::is_none);
 
-        let mut round_trips = Vec::from_iter(replies.iter().flatten().copied());
-        round_trips.sort();
-        let Some(median) = round_trips.get(round_trips.len() / 2).copied() else { return };
         let shortest = self.note_round_trip(round_trips[0]);
         let delay = if !is_delayed(median, shortest) {
             AddedDelay::None
         } else if median - round_trips[0] < (median - shortest) / 100 {
             AddedDelay::Steady
         } else {
+            self.rests_until = Some(now + REST);
             AddedDelay::Varying
         };
         self.add_burst(BurstResult { at: now, count, delay });

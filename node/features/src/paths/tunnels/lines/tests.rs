@@ -27,10 +27,17 @@ struct LineCondition {
     /// Whether it is down for three seconds of every five.
     flaps: bool,
     is_down: bool,
+    drops_pings: bool,
 }
 
-const GOOD: LineCondition =
-    LineCondition { loss: 0.0, delay: Duration::ZERO, jitter: 0.0, flaps: false, is_down: false };
+const GOOD: LineCondition = LineCondition {
+    loss: 0.0,
+    delay: Duration::ZERO,
+    jitter: 0.0,
+    flaps: false,
+    is_down: false,
+    drops_pings: false,
+};
 const FLAPPING: LineCondition = LineCondition { flaps: true, ..GOOD };
 const DOWN: LineCondition = LineCondition { is_down: true, ..GOOD };
 
@@ -169,6 +176,11 @@ impl MeasuredRegion {
         arrives.then_some(ROUND_TRIP + line.delay.mul_f64(1.0 - line.jitter * self.rng.random::<f64>()))
     }
 
+    fn ping(&mut self, host: &HostId, delay: Duration) -> Option<Duration> {
+        let is_dropped = self.conditions.get(host).is_some_and(|line| line.drops_pings);
+        self.exchange(host, delay).filter(|_| !is_dropped)
+    }
+
     fn probe(&mut self, host: HostId) {
         self.lines.next_pairs(&host, &self.targets[&host]);
         let mut reply = TunnelReply::Lost;
@@ -176,7 +188,7 @@ impl MeasuredRegion {
         for lost_attempts in 0..5 {
             let delay = TIMEOUT / 5 * lost_attempts;
             let datagram = self.exchange(&host, delay);
-            let ping = self.exchange(&host, delay);
+            let ping = self.ping(&host, delay);
             let Some(round_trip) = datagram.or(ping) else { continue };
 
             let is_complete = datagram.is_some() && ping.is_some();
@@ -197,7 +209,7 @@ impl MeasuredRegion {
 
     fn burst(&mut self, host: HostId) {
         let pings = u32::from(BURST_PINGS);
-        let replies = Vec::from_iter((0..pings).map(|number| self.exchange(&host, PING_PAUSE * number)));
+        let replies = Vec::from_iter((0..pings).map(|number| self.ping(&host, PING_PAUSE * number)));
         let wait = if replies.contains(&None) { TIMEOUT } else { Duration::ZERO };
         let ends_at = self.now() + PING_PAUSE * pings + wait;
         self.under_way.push(UnderWay { host, ends_at, result: Measurement::Burst(replies) });
@@ -250,6 +262,7 @@ fn the_loss_is_that_of_round_trips() {
     assert!((0.43..0.59).contains(&region.detail("c").loss), "{:?}", region.detail("c"));
 }
 
+/// cilium#35996, opnsense/core#4971
 #[test]
 fn slight_loss_and_a_full_line_are_never_bad() {
     // As measured beside eight BBR streams in each direction.
@@ -291,6 +304,16 @@ fn hosts_that_share_their_loss_are_singled_out_together() {
     }
 }
 
+/// cilium#30504
+#[test]
+fn a_line_that_drops_only_pings_is_not_bad_and_gets_few_bursts() {
+    let mut region = MeasuredRegion::new(1, &HOSTS);
+    region.set(&["b"], LineCondition { drops_pings: true, ..GOOD });
+    region.run(600);
+    assert_eq!(region.ever_bad, [].into());
+    assert!(region.bursts <= 30, "{}", region.bursts);
+}
+
 #[test]
 fn heavy_loss_on_a_detour_is_avoided() {
     let mut region = MeasuredRegion::new(1, &HOSTS);
@@ -305,10 +328,11 @@ fn the_only_line_is_avoided_without_a_witness() {
     assert!(region.seconds_until_avoided("b", true) <= 20);
 }
 
+/// envoy#6016, envoy#26758
 #[test]
 fn each_relapse_doubles_the_wait_until_the_line_has_long_been_steady() {
     let mut region = MeasuredRegion::new(1, &HOSTS);
-    for (steady_before, wait) in [(0, 20), (0, 40), (0, 80), (700, 20)] {
+    for (steady_before, wait) in [(0, 20), (0, 40), (0, 80), (0, 160), (0, 320), (0, 320), (700, 20)] {
         region.run(steady_before);
         region.set(&["c"], FLAPPING);
         region.seconds_until_avoided("c", true);
@@ -353,11 +377,16 @@ fn an_avoided_host_is_silent_only_in_a_long_outage_and_then_loses_its_history() 
     assert!(!region.lines.details(region.now()).contains_key(&id("b")));
 }
 
+/// gravity#1621, cilium#30504
 #[test]
-fn a_restart_or_a_removal_ends_the_fault() {
+fn a_restart_or_a_removal_ends_the_fault_but_no_other_change() {
     let mut region = MeasuredRegion::new(1, &HOSTS);
     region.set(&["b", "c"], lossy(0.3));
     region.seconds_until_avoided("b", true);
+
+    region.targets.insert(id("b"), target(2));
+    region.lines.follow(&region.targets);
+    assert!(region.detail("b").avoided);
 
     region.targets.remove(&id("b"));
     region.targets.insert(id("c"), TunnelTarget { generation: 2, ..target(1) });
