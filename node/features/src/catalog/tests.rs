@@ -5,7 +5,7 @@ use std::time::Duration;
 use gossip::Liveness;
 use gossip::id::HostId;
 use gossip::record::MemberState;
-use gossip::view::TunnelState;
+use gossip::view::{LineFaults, TunnelState};
 use node_state::host::model::Entry;
 use node_state::host::projection::fixtures::{entry, pn, view};
 use tokio::time::Instant;
@@ -112,6 +112,30 @@ fn a_silent_host_keeps_its_descriptions_and_is_asked_until_it_answers() {
     source.receive(Some(Descriptions::default()), now);
     assert_eq!(source.fault, None);
     assert_eq!(source.descriptions.len(), 1);
+}
+
+#[test]
+fn a_container_on_a_bad_line_is_listed_unless_a_replica_can_take_over() {
+    let here: HostId = "b".parse().unwrap();
+    let there: HostId = "a".parse().unwrap();
+    let theirs = member(2);
+    let worker = Entry { process: "worker".parse().unwrap(), ..member(1) };
+
+    for (own, is_listed) in [(&worker, true), (&member(1), false)] {
+        let mut view = view(&[
+            ("a", Liveness::Alive, std::slice::from_ref(&theirs)),
+            ("b", Liveness::Alive, std::slice::from_ref(own)),
+        ]);
+        view.hosts[&there].line = Some(LineFaults { is_bad: true, ..LineFaults::default() }.into());
+        let sources = [
+            (there.clone(), source(&theirs, answer(&theirs, "a"))),
+            (here.clone(), source(own, answer(own, "b"))),
+        ];
+        let networks = BTreeMap::from([(pn(), own.claim.clone())]);
+
+        let listing = Listing::new(&view, &here, networks, &sources.into(), &Listing::default());
+        assert_eq!(names(&listing).contains(&"c2"), is_listed, "beside {}", own.process);
+    }
 }
 
 #[test]

@@ -120,3 +120,43 @@ fn a_rejected_member_does_not_affect_the_names_of_others() {
     let named: Vec<_> = zone.build(1).names().into_iter().map(|named| named.addresses).collect();
     assert_eq!(named, [[Ipv4Addr::new(10, 240, 0, 1)], [Ipv4Addr::new(10, 240, 0, 1)]]);
 }
+
+/// envoy#2671, envoy#3263, envoy#27066
+#[test]
+fn a_name_leaves_out_at_most_half_of_its_members_for_their_lines() {
+    use Preference::{BadLine, Normal, Unhealthy, WithoutAgent};
+
+    for (preferences, expected) in [
+        (&[BadLine][..], &[0][..]),
+        (&[BadLine, BadLine], &[0, 1]),
+        (&[BadLine, Normal], &[1]),
+        (&[BadLine, WithoutAgent], &[1]),
+        (&[BadLine, Unhealthy], &[0]),
+        (&[BadLine, BadLine, Normal, Normal], &[2, 3]),
+        (&[BadLine, BadLine, Normal, Unhealthy], &[0, 1, 2]),
+    ] {
+        let mut zone = empty();
+        for (last, preference) in (0..).zip(preferences) {
+            let member = ZoneMember {
+                app: "ap-1".into(),
+                app_name: None,
+                aliases: Vec::new(),
+                dotted_names: Vec::new(),
+                project: None,
+                preference: *preference,
+                process_type: "worker".into(),
+                ordinal: None,
+                address: Ipv4Addr::new(10, 240, 1, last),
+                address6: None,
+                ports: Vec::new(),
+                txt: TxtRecord::default(),
+                suspect: false,
+            };
+            zone.insert(member).unwrap();
+        }
+
+        let listed =
+            Vec::from_iter(zone.build(1).names()[0].addresses.iter().map(|address| address.octets()[3]));
+        assert_eq!(listed, expected, "{preferences:?}");
+    }
+}

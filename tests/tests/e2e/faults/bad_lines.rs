@@ -1,5 +1,6 @@
 //! What a client suffers when a line loses packets or flaps. `make bench ONLY=faults PART=lines` has the times.
 
+use rustix::process::Signal;
 use tests::checks::findings::{break_and_undo, findings, wait_for_finding, wait_for_no_finding};
 use tests::faults::victim::{CalledApp, VictimFault, VictimRegion};
 use tests::underlay::internet::Internet;
@@ -82,6 +83,27 @@ fn a_client_on_a_bad_line_blames_no_server() {
         });
         region.near.repair_cable();
     });
+}
+
+/// consul#1212, opnsense/core#5815
+#[test]
+fn a_prober_that_stalls_or_restarts_finds_no_bad_line() {
+    let lab = Lab::new("stalled-prober");
+    let hosts = lab.region(&["a", "b"]);
+    let _apps = [CalledApp::start(&hosts[0], "client", &[]), CalledApp::start(&hosts[1], "db", &[])];
+    // The loss starts bursts, which the stalls interrupt.
+    hosts[1].lose_packets(2);
+
+    for _ in 0..8 {
+        pause(seconds(1));
+        hosts[0].signal_agent(Signal::STOP);
+        pause(seconds(2));
+        hosts[0].signal_agent(Signal::CONT);
+    }
+    hosts[0].stop_agent();
+    hosts[0].restart_agent();
+    pause(seconds(5));
+    assert_eq!([events(&hosts[0], "line-bad"), events(&hosts[1], "line-bad")], [0, 0]);
 }
 
 #[test]

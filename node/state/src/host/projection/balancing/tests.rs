@@ -1,4 +1,6 @@
+use gossip::id::HostId;
 use gossip::record::MemberState;
+use gossip::view::LineFaults;
 
 use super::*;
 use crate::host::allocation::Ledger;
@@ -175,5 +177,38 @@ fn a_destination_that_leaves_moves_only_the_last_one() {
         let mut chosen = all(expected);
         chosen.sort_by_key(|to| to.address);
         assert_eq!(numbered(&all(&[5, 4, 3, 2]), chosen), all(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_half_of_the_members_are_avoided_for_their_line_but_all_in_a_silent_network() {
+    let bad = LineFaults { is_bad: true, ..LineFaults::default() };
+    let silent = LineFaults { silent_networks: [pn()].into(), ..LineFaults::default() };
+    let members = [1, 2, 3].map(|last| member(last, "api", |_| ()));
+    let own = [member(200, "client", |_| ())];
+
+    for (faults, on_b, expected) in
+        [(&bad, 1, &[2, 3][..]), (&bad, 2, &[1, 2, 3]), (&silent, 2, &[3]), (&silent, 3, &[1, 2, 3])]
+    {
+        let mut view = view(&[
+            ("a", Liveness::Alive, &own),
+            ("b", Liveness::Alive, &members[..on_b]),
+            ("d", Liveness::Alive, &members[on_b..]),
+        ]);
+        view.hosts[&"b".parse::<HostId>().unwrap()].line = Some(Arc::new(faults.clone()));
+        let ledger = Ledger::from_view(&view);
+        let desired = desired(&view, &ledger, &here(), &own, |_| false);
+        let network = &desired.networks[&pn().to_string()];
+
+        let mut balancing = Balancing::default();
+        balancing.update(
+            &PeerRecords { view: &view, ledger: &ledger, id: pn(), network, changed: &ChangedMembers::All },
+            true,
+        );
+        balancing.settle(Instant::now());
+
+        let destinations = &balancing.balancer(pn()).unwrap().destinations[&address("api")];
+        let chosen = Vec::from_iter(destinations.iter().map(|to| to.address.octets()[3]));
+        assert_eq!(chosen, expected, "{faults:?}, {on_b} on b");
     }
 }
