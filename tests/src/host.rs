@@ -514,6 +514,8 @@ fn wait_for_engine_exit(engine_pid: i32, timeout: std::time::Duration) {
     eventually(timeout, "the engine has exited", || {
         // The engine may still be a zombie if its parent has not reaped it yet.
         let stat = fs::read_to_string(format!("/proc/{engine_pid}/stat")).unwrap_or_default();
-        want(stat.is_empty() || stat.contains(") Z "), stat)
+        // Its other threads keep its sockets open for a moment longer.
+        let threads = fs::read_dir(format!("/proc/{engine_pid}/task")).map_or(0, Iterator::count);
+        want(stat.is_empty() || (stat.contains(") Z ") && threads <= 1), stat)
     });
 }
