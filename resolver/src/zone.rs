@@ -51,19 +51,20 @@ pub struct ZoneMember {
     pub suspect: bool,
 }
 
-/// How likely a call to a member is to succeed, from the least likely.
+/// How likely a call to a member is to succeed: the higher the number, the likelier. Saved names store a value's position in
+/// this list, so a new one comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Preference {
     /// No packets reach its host.
-    Blocked,
+    Blocked = 0,
     /// Its health check is failing, or it is leaving.
-    Unhealthy,
-    /// The line to its host loses packets, or keeps failing.
-    BadLine,
+    Unhealthy = 1,
     /// It was healthy when its agent fell silent, and its host still answers.
-    WithoutAgent,
+    WithoutAgent = 3,
     /// Nothing is known against it.
-    Normal,
+    Normal = 4,
+    /// The line to its host loses packets, or keeps failing.
+    BadLine = 2,
 }
 
 /// Whether the replicas on bad lines get no calls. At most half are left out, because the rest might not bear the load.
