@@ -50,15 +50,15 @@ pub(super) fn find(local: &HostState, closed: &ClosedPairs) -> TunnelTargets {
     own.retain(|entry| !entry.is_cut_off);
     own.sort_by_key(|entry| entry.counter);
 
-    let mut by_network = BTreeMap::<NetworkId, Vec<&Entry>>::new();
+    let mut oldest = BTreeMap::new();
     for entry in &own {
-        by_network.entry(entry.network).or_default().push(entry);
+        oldest.entry(entry.network).or_insert(entry.counter);
     }
+    own.sort_by_key(|entry| (oldest[&entry.network], entry.network));
 
     let mut targets = TunnelTargets::new();
-    for oldest in own {
-        let entries = by_network.remove(&oldest.network).unwrap_or_default();
-        for entry in entries.into_iter().take(OWN_MEMBERS_PER_NETWORK) {
+    for in_network in own.chunk_by(|one, next| one.network == next.network) {
+        for entry in in_network.iter().take(OWN_MEMBERS_PER_NETWORK) {
             add_pairs(local, entry, closed, &mut targets);
         }
     }
