@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use super::Host;
 use crate::netns::Netns;
-use crate::underlay::line::{Line, LineShape};
 
 /// Creates a veth pair between a switch port and the host's `eth0`.
 pub(crate) fn connect(underlay: &Netns, number: u8, mtu: u32, (netns, address): (&Netns, IpAddr)) {
@@ -23,14 +22,18 @@ fn add_address(netns: &Netns, address: IpAddr) {
 
 /// The switch's end of a host's cable.
 pub(crate) struct SwitchPort {
-    switch: Netns,
-    name: String,
+    pub(crate) switch: Netns,
+    pub(crate) number: u8,
 }
 
 impl SwitchPort {
+    fn name(&self) -> String {
+        format!("p{}", self.number)
+    }
+
     /// Sets it `up` or `down`.
     pub(crate) fn set(&self, state: &str) {
-        self.switch.run(&format!("ip link set {} {state}", self.name));
+        self.switch.run(&format!("ip link set {} {state}", self.name()));
     }
 }
 
@@ -43,12 +46,7 @@ fn drop_arrivals(netns: &Netns, device: &str, packets: &str) {
 
 impl Host {
     pub(crate) fn switch_port(&self) -> SwitchPort {
-        SwitchPort { switch: self.site.underlay.clone(), name: format!("p{}", self.number) }
-    }
-
-    /// Puts a line between the host and the lab's switch.
-    pub fn insert_line(&self, shape: LineShape) -> Line {
-        Line::insert(&self.site.underlay, self.number, shape)
+        SwitchPort { switch: self.site.underlay.clone(), number: self.number }
     }
 
     /// Makes the cable lose this percentage of the packets in each direction.
@@ -59,14 +57,14 @@ impl Host {
     /// Makes the cable drop the packets that match this expression of nftables, in both directions.
     pub fn drop_on_cable(&self, packets: &str) {
         let port = self.switch_port();
-        drop_arrivals(&port.switch, &port.name, packets);
+        drop_arrivals(&port.switch, &port.name(), packets);
         drop_arrivals(&self.netns, "eth0", packets);
     }
 
     /// Makes the cable carry all packets again.
     pub fn repair_cable(&self) {
         let port = self.switch_port();
-        port.switch.run(&format!("nft delete table netdev loss_{}", port.name));
+        port.switch.run(&format!("nft delete table netdev loss_{}", port.name()));
         self.netns.run("nft delete table netdev loss_eth0");
     }
 

@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use self::direction::Direction;
 pub use self::direction::{LineQueue, LineShape};
-use crate::host::lock;
+use crate::host::{Host, lock};
 use crate::netns::Netns;
 use crate::wait::clock;
 
@@ -41,6 +41,13 @@ impl Line {
             std::thread::spawn(move || carry(&from, &to, &carried));
             direction
         }))
+    }
+
+    /// Puts a line between a host and its lab's switch.
+    #[track_caller]
+    pub fn insert_before(host: &Host, shape: LineShape) -> Line {
+        let port = host.switch_port();
+        Line::insert(&port.switch, port.number, shape)
     }
 
     /// Changes the line.

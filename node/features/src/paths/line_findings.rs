@@ -42,7 +42,7 @@ fn line_to(host: &HostId, line: &LineDetail) -> Option<Finding> {
         "check the cable, the interface and the switch or provider of {host}; `warren status --all` shows whether other \
          hosts see the same"
     );
-    Some(Finding::warning(LINE_BAD, host, what, fix))
+    Some(Finding::warning("line-bad", host, what, fix))
 }
 
 fn own_line(here: &HostId, lines: &BTreeMap<&HostId, &LineDetail>) -> Option<Finding> {
@@ -53,7 +53,7 @@ fn own_line(here: &HostId, lines: &BTreeMap<&HostId, &LineDetail>) -> Option<Fin
         some_names(lines.keys())
     );
     let fix = "check this host's cable, its interface, and its switch or provider";
-    Some(Finding::warning(OWN_LINE_BAD, here, what, fix))
+    Some(Finding::warning("own-line-bad", here, what, fix))
 }
 
 pub(super) fn silent_networks(state: &AgentState, id: &HostId, host: &Host) -> Option<Finding> {

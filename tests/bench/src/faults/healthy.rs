@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use tests::faults::victim::{CalledApp, VictimRegion};
-use tests::underlay::line::{LineQueue, LineShape};
+use tests::underlay::line::{Line, LineQueue, LineShape};
 use tests::wait::{clock, pause};
 use tests::workloads::bulk;
 use tests::{Lab, seconds};
@@ -36,7 +36,7 @@ struct Disturbances {
 pub fn measure(lasts: Duration) -> io::Result<Vec<Row>> {
     let lab = Lab::new("healthy");
     let region = VictimRegion::start(&lab, |_| ());
-    let line = region.victim.insert_line(NARROW);
+    let line = Line::insert_before(&region.victim, NARROW);
     // The fourth host's line loses 2 % in each direction. The spare host stays perfect, so that the others could stand out.
     let fourth = region.hosts().nth(3).ok_or_else(|| io::Error::other("the region has five hosts"))?;
     let _third_web = CalledApp::start(fourth, "web", &[]);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::line::Line;
 use super::targets::{TunnelTarget, TunnelTargets};
-use super::turns::NetworkTurns;
+use super::turns::ProbeTurns;
 use crate::paths::report::LineDetail;
 
 /// How many other lines are measured beside one that looks bad, and with how many bursts.
@@ -33,7 +33,7 @@ struct HostLine {
     generation: u64,
     is_remote: bool,
     line: Line,
-    turns: NetworkTurns,
+    turns: ProbeTurns,
 }
 
 impl Lines {

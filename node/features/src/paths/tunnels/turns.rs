@@ -19,7 +19,7 @@ const FALLBACKS_MAX: usize = 3;
 
 /// The turns of the networks that are shared with one host.
 #[derive(Default)]
-pub(super) struct NetworkTurns {
+pub(super) struct ProbeTurns {
     turn: usize,
     /// The network in which the latest probe began.
     probed: Option<NetworkId>,
@@ -30,7 +30,7 @@ pub(super) struct NetworkTurns {
     misses: BTreeMap<NetworkId, u32>,
 }
 
-impl NetworkTurns {
+impl ProbeTurns {
     /// Forgets the networks that are no longer shared.
     pub(super) fn follow(&mut self, target: &TunnelTarget) {
         self.misses.retain(|id, _| target.networks.iter().any(|network| network.id == *id));
