@@ -32,6 +32,14 @@ groups:
         annotations:
           summary: "A host of the region has stopped sending heartbeats."
           description: "Find it with `warren hosts`. Start its agent, or run `warren hosts rm`."
+      # Both ends report a bad line, and all hosts report a sick one, so they share one alert.
+      - alert: WarrenLineBad
+        expr: sum(warren_lines{state="bad"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "A line between hosts loses packets or keeps failing."
+          description: "Run `warren status --all`, which says whose line it is."
       - alert: WarrenJournalUnsaved
         expr: warren_journal_unsaved_changes > 0
         for: 2m
@@ -74,7 +82,7 @@ groups:
           description: "Find the port with `warren map {{ $labels.network }}`, and check that the app listens on it."
       # Several hosts report each of these warnings, so they share one alert.
       - alert: WarrenAppFinding
-        expr: count by (code) (warren_findings{code=~"name-missing|subnet-full"})
+        expr: count by (code) (warren_findings{code=~"name-missing|network-blocked|subnet-full"})
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -7,6 +7,7 @@ pub mod echoes;
 pub mod fault;
 mod findings;
 mod line_findings;
+mod line_metrics;
 mod narrow;
 mod offload;
 mod packets;
@@ -182,7 +183,7 @@ impl Paths {
         if seeds.iter().any(|seed| links.host_at_seed(seed).is_some()) { Vec::new() } else { seeds }
     }
 
-    /// Counts the live hosts by their path.
+    /// Counts the live hosts by their path, and adds the figures of the worst lines.
     pub fn sample(&self, samples: &mut Samples, state: &AgentState) {
         let kinds: Vec<_> =
             state.view.hosts_up().filter_map(|(host, _)| Some(self.to(host, state)?.kind)).collect();
@@ -193,6 +194,8 @@ impl Paths {
                 kinds.iter().filter(|of| **of == kind).count() as f64,
             );
         }
+
+        line_metrics::sample(samples, &self.lines(), |host| self.to(host, state)?.rtt_us);
     }
 
     /// The bytes that this host has passed on for others since its agent started.

@@ -160,6 +160,30 @@ pub(crate) const FAMILIES: &[Family] = &[
     family("journal_unsaved_changes", Gauge, &[], "Journal changes that are not saved to disk"),
     family("key_rotations_total", Counter, &[], "Rotations of members' WireGuard keys"),
     family(
+        "line_bad",
+        Gauge,
+        &["peer"],
+        "1 if the line to a host loses packets or keeps failing; for the 16 worst lines",
+    ),
+    family(
+        "line_loss_ratio",
+        Gauge,
+        &["peer"],
+        "Share of the round trips to a host that probes have lost; for the 16 worst lines",
+    ),
+    family(
+        "line_rtt_seconds",
+        Gauge,
+        &["peer"],
+        "Round-trip time to a host's agent, in seconds; for the 16 worst lines",
+    ),
+    family(
+        "lines",
+        Gauge,
+        &["state"],
+        "Lines to the hosts that share a network with this one: `good` or `bad`",
+    ),
+    family(
         "link_bytes_total",
         Counter,
         &["direction"],

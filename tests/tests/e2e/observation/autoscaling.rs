@@ -196,6 +196,40 @@ fn promtool_accepts_the_metrics_and_a_denied_client_raises_one_alert() {
     holds(b, "ALERTS{alertname='WarrenAppFinding',code='name-missing'}");
 }
 
+#[test]
+#[ignore = "needs Prometheus: make monitoring"]
+fn a_bad_line_raises_one_alert_and_fills_its_panels() {
+    process::need(&["prometheus", "promtool", "curl"]);
+    let lab = Lab::new("line-alert");
+    let hosts = ["a", "b"].map(|name| lab.host(name));
+    let [a, b] = &hosts;
+    for host in &hosts {
+        host.set("http.listen", "0.0.0.0:9479");
+    }
+    tests::lab::start(&hosts);
+    let _members = [a.web(), b.web()];
+    let _prometheus = start_prometheus(b);
+    holds(b, "sum(warren_lines{state='good'}) == 2");
+
+    // Only UDP, because the scrapes cross the same cable.
+    a.drop_on_cable("meta l4proto udp numgen random mod 100 < 20");
+    holds(b, "sum(warren_lines{state='bad'}) == 2");
+    holds(b, "ALERTS{alertname='WarrenLineBad'} and on () count(ALERTS) == 1");
+    a.shell("warren metrics --prometheus | promtool check metrics").ok();
+
+    let dashboard: Value = serde_json::from_str(&example("dashboard.json")).unwrap();
+    let queries = dashboard["panels"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|panel| panel["targets"][0]["expr"].as_str());
+    let about_lines = Vec::from_iter(queries.filter(|query| query.contains("warren_line")));
+    assert_eq!(about_lines.len(), 3);
+    for query in about_lines {
+        holds(b, &format!("{query} > 0"));
+    }
+}
+
 fn the_examples_use_metrics_that_exist(host: &Host) {
     let reference = include_str!("../../../../docs/reference/metrics.md");
     let text = example("alerts.yml") + &example("autoscale.sh");
