@@ -185,7 +185,6 @@ where
     let members = Members::start(&handle, &mut registry, kernel.clone(), config.unguarded, search);
     let (seeds, recovery) = (config.other_seeds(), members.recovery.clone());
     let joiner = Joiner { config: gossip, transport, store: store.clone(), recovery, seeds, delay };
-    diagnosis::start(&handle, &mut registry, &kernel);
     diagnosis::history::start(&handle, &mut registry);
     let catalog = catalog::start(&handle, &mut registry, &config);
     let features = Features {
@@ -206,6 +205,7 @@ where
         kernel,
         store,
     };
+    diagnosis::start(&features.handle, &mut registry, &features.kernel, &features.paths);
     Ok(Agent { features: Arc::new(features), tasks: registry.start(), event_loop })
 }
 

@@ -36,7 +36,7 @@ pub fn run(client: &Client, args: &ExplainArgs, out: &Output) -> Result<ExitCode
 }
 
 fn text(explanation: &Explanation) -> Vec<Line> {
-    let Explanation { from, to, steps, failed_step, .. } = explanation;
+    let Explanation { from, to, steps, failed_step, warnings, .. } = explanation;
     let first = steps.iter().position(|step| step.state == StepState::Failed);
     let hosts = steps.iter().filter_map(|step| step.host.as_ref()).map(|host| host.as_str().chars().count());
     let width = hosts.max().unwrap_or(0);
@@ -52,8 +52,10 @@ fn text(explanation: &Explanation) -> Vec<Line> {
         }
     }
     lines.push(String::new().into());
+    lines.extend(warnings.iter().map(|warning| Line::from(format!("warning: {warning}"))));
     let has_tunnel = steps.iter().any(|step| step.step == StepKind::Tunnel);
     let sum = match failed_step {
+        None if !warnings.is_empty() => "no step has failed, but calls may be slow or fail".to_owned(),
         None if (to.exposed || has_tunnel) && steps.iter().any(|step| step.state == StepState::Unknown) => {
             "no step has failed, but those marked with ? could not be checked".to_owned()
         }

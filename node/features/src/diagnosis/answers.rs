@@ -19,7 +19,9 @@ use node_state::host::{HostState, projection};
 use serde::{Deserialize, Serialize};
 
 use super::explain::{LocalMember, PathInputs, PathQuery, PathState, ProbeResults, RemoteMember};
+use crate::paths::Paths;
 use crate::paths::echoes::{Echoes, ProbeRequest};
+use crate::paths::report::LineDetail;
 
 /// List the operations that would repair your kernel.
 #[derive(Serialize, Deserialize)]
@@ -62,9 +64,9 @@ impl HostRequest for ListDrift {
     type Response = Vec<String>;
 }
 
-pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>) {
+pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel: &Arc<K>, paths: &Paths) {
     let context = (handle.clone(), kernel.clone());
-    registry.answer(&context, inspect);
+    registry.answer(&(handle.clone(), kernel.clone(), paths.clone()), inspect);
     registry.answer(&context, probe);
     registry.answer(&context, drift);
 
@@ -82,11 +84,12 @@ async fn list_findings(handle: Handle, findings: Findings) -> Option<Vec<Finding
 
 /// The state of the path from a local member to another member, as seen by this host.
 async fn inspect<K: Kernel>(
-    (handle, kernel): (Handle, Arc<K>),
+    (handle, kernel, paths): (Handle, Arc<K>, Paths),
     _: HostId,
     query: PathQuery,
 ) -> Option<PathState> {
-    let before = handle.change_with_dns(|local, dns| known_of(local, dns, query)).await.ok()?;
+    let line = paths.line_to(&query.other_host);
+    let before = handle.change_with_dns(move |local, dns| known_of(local, dns, query, line)).await.ok()?;
     let observed = match kernel.observe(&before.owned).await {
         Ok(observed) => Ok((observed, kernel.traffic(&before.owned).await)),
         Err(error) => Err(error.to_string()),
@@ -141,7 +144,7 @@ async fn drift<K: Kernel>(
 }
 
 /// Collects the facts about the path that are available without querying the kernel.
-fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs {
+fn known_of(local: &HostState, dns: &DnsService, query: PathQuery, line: Option<LineDetail>) -> PathInputs {
     let entry = local.journal.durable().find(|e| e.member == query.member && e.network == query.network);
     let ledger = &local.resources().ledger;
     let host = local.view().hosts.get(&query.other_host);
@@ -158,6 +161,8 @@ fn known_of(local: &HostState, dns: &DnsService, query: PathQuery) -> PathInputs
                 HostReach::in_network(local.view(), host, query.network),
                 HostReach::Blocked | HostReach::WithoutAgent
             ),
+        line,
+        is_network_blocked: host.is_silent_in(query.network),
     });
     let own = entry.map(|entry| {
         let has_lost = ledger.has_lost_address(

@@ -2,6 +2,7 @@
 //! both hosts collect the facts ([`PathState`], [`ProbeResults`]), and [`check_path`] evaluates them.
 
 mod guest;
+mod line;
 mod listen;
 mod state;
 mod steps;
@@ -18,6 +19,8 @@ use node_state::host::projection::Readiness;
 use node_state::text::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::paths::report::LineDetail;
 
 pub use crate::paths::echoes::PingResult;
 pub use guest::{to_guest, tunnel_step};
@@ -118,9 +121,15 @@ pub struct RemoteMember {
     pub owns_address: bool,
     /// The liveness of its host.
     pub liveness: String,
-    /// Whether its replicas come first, because its agent or its tunnel is silent.
+    /// Whether its replicas come first, because its agent or its tunnel is silent, or its line is bad.
     #[serde(default)]
     pub is_last_resort: bool,
+    /// The line to its host. Agents before 0.10.0 do not measure it.
+    #[serde(default)]
+    pub line: Option<LineDetail>,
+    /// Whether no packets reach its host in this network, although they do in others.
+    #[serde(default)]
+    pub is_network_blocked: bool,
 }
 
 /// The kernel state on one host for the path from its member to another member.
@@ -278,4 +287,7 @@ pub struct Explanation {
     pub failed_step: Option<StepKind>,
     /// The steps, in the order of the path.
     pub steps: Vec<Step>,
+    /// What the hosts' own probes have found: a bad line, or a blocked network. This does not change `ok`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }

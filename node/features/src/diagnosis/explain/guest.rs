@@ -21,5 +21,5 @@ pub fn tunnel_step(from: &PathEnd, guest: Option<&GuestRow>, now_s: u64) -> Step
 pub fn to_guest(from: PathEnd, to: PathEnd) -> Explanation {
     let hint = "only the device opens connections: name the guest first";
     let steps = vec![failed(StepKind::Tunnel, Some(&to.host), "nothing can connect to a guest", hint)];
-    Explanation { ok: false, failed_step: Some(StepKind::Tunnel), steps, from, to }
+    Explanation { ok: false, failed_step: Some(StepKind::Tunnel), steps, from, to, warnings: Vec::new() }
 }

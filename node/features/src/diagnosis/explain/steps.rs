@@ -4,6 +4,7 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::view::FIRST_RELEASE;
 
+use super::line::LineEvidence;
 use super::{
     Comparison, Explanation, HostSide, KernelPath, LinkState, LocalMember, PathEnd, PathState, PingResult,
     ProbeResults, Step, StepKind, StepState,
@@ -28,7 +29,14 @@ pub fn check_path(
 ) -> Explanation {
     // Most other steps would fail as a result.
     if let Some(step) = cut_off_member(&from, near).or_else(|| cut_off_member(&to, far)) {
-        return Explanation { ok: false, failed_step: Some(step.step), steps: vec![step], from, to };
+        return Explanation {
+            ok: false,
+            failed_step: Some(step.step),
+            steps: vec![step],
+            from,
+            to,
+            warnings: Vec::new(),
+        };
     }
 
     let path = PathCheck { from: &from, to: &to, near, far, is_link: link.is_some() };
@@ -59,15 +67,20 @@ pub fn check_path(
         _ => step,
     }));
     steps.extend(last);
+
+    let line = LineEvidence::of(near, far);
+    line.correct_hints(&mut steps);
+    let warnings = line.warnings(&from, &to);
+
     let failed_step = steps.iter().find(|step| step.state == StepState::Failed).map(|step| step.step);
-    Explanation { ok: failed_step.is_none(), failed_step, steps, from, to }
+    Explanation { ok: failed_step.is_none(), failed_step, steps, from, to, warnings }
 }
 
 /// The explanation for a path with a host that this version cannot talk to. Every other step would fail as a result.
 pub fn outdated_host(from: PathEnd, to: PathEnd, host: &HostId) -> Explanation {
     let detail = format!("it last ran warren {FIRST_RELEASE}, which cannot talk to this version");
     let steps = vec![failed(StepKind::Agent, Some(host), detail, format!("upgrade warren on {host}"))];
-    Explanation { ok: false, failed_step: Some(StepKind::Agent), steps, from, to }
+    Explanation { ok: false, failed_step: Some(StepKind::Agent), steps, from, to, warnings: Vec::new() }
 }
 
 fn cut_off_member(end: &PathEnd, side: &HostSide) -> Option<Step> {
@@ -119,9 +132,10 @@ impl PathCheck<'_> {
             };
             return ok(StepKind::Dns, host, format!("the name resolves to {}{more}", self.to.address));
         }
-        // A later step names the cause.
-        if !addresses.is_empty() && other.as_ref().is_some_and(|other| other.is_last_resort) {
-            let detail = format!("{name} resolves to other replicas while {} has a fault", self.to.host);
+        // A later step or a warning names the cause.
+        if let Some(other) = other.as_ref().filter(|other| other.is_last_resort && !addresses.is_empty()) {
+            let fault = if other.bad_line().is_some() { "is on a bad line" } else { "has a fault" };
+            let detail = format!("{name} resolves to other replicas while {} {fault}", self.to.host);
             return unknown(StepKind::Dns, host, detail);
         }
         let detail = match addresses.as_slice() {
@@ -154,7 +168,9 @@ impl PathCheck<'_> {
         let probes = self.near.probes.as_ref()?;
         let other = self.near.state.as_ref().ok()?.other.as_ref()?;
 
-        if other.liveness == "alive" {
+        if other.bad_line().is_some() {
+            Some("its line is bad, so the agent may be running")
+        } else if other.liveness == "alive" {
             Some("its heartbeats still arrived, so the cause may also be the path to it, or its engine")
         } else if probes.inside.arrived() {
             Some("its containers still answer")

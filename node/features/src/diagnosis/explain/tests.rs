@@ -1,6 +1,7 @@
 use gossip::record::MemberState;
 
 use super::*;
+use crate::paths::report::LineFault;
 
 fn end(host: &str, last: u8) -> PathEnd {
     PathEnd {
@@ -39,6 +40,8 @@ fn side(own: u8, other: u8) -> HostSide {
             owns_address: true,
             liveness: "alive".into(),
             is_last_resort: false,
+            line: None,
+            is_network_blocked: false,
         }),
         resolved: Some(vec![Ipv4Addr::new(10, 240, 0, other).into()]),
         kernel: Ok(KernelPath {
@@ -181,4 +184,94 @@ fn steps_that_cannot_be_checked_are_unknown() {
         assert_eq!(of(kind), Some(StepState::Unknown), "{kind:?}");
     }
     assert_eq!(of(StepKind::Ping), Some(StepState::Ok), "containers keep running");
+}
+
+const LOSSY: LineDetail = LineDetail { loss: 0.51, outages: 0, fault: Some(LineFault::Loss), avoided: true };
+
+fn other(side: &mut HostSide) -> &mut RemoteMember {
+    state(side).other.as_mut().unwrap()
+}
+
+fn explained(fault: Harm) -> Explanation {
+    let mut near = side(1, 2);
+    let mut far = side(2, 1);
+    fault(&mut near, &mut far);
+    check_path(end("a", 1), end("b", 2), &near, &far, None, Vec::new())
+}
+
+#[test]
+fn a_bad_line_is_one_warning_whichever_host_has_measured_it() {
+    let faults: [Harm; 3] = [
+        |near, _| other(near).line = Some(LOSSY),
+        |_, far| other(far).line = Some(LOSSY),
+        |near, far| {
+            other(near).line = Some(LOSSY);
+            other(far).line = Some(LOSSY);
+        },
+    ];
+    for fault in faults {
+        let explanation = explained(fault);
+        assert!(explanation.ok);
+        assert_eq!(explanation.warnings.len(), 1);
+        assert!(
+            explanation.warnings[0].starts_with("the line between a and b loses 51 % of the round trips")
+        );
+    }
+
+    let slight =
+        explained(|near, _| other(near).line = Some(LineDetail { loss: 0.02, fault: None, ..LOSSY }));
+    assert!(slight.warnings.is_empty(), "{slight:?}");
+}
+
+#[test]
+fn a_name_that_avoids_a_bad_line_is_no_failure() {
+    let explanation = explained(|near, _| {
+        other(near).line = Some(LOSSY);
+        other(near).is_last_resort = true;
+        state(near).resolved = Some(vec![Ipv4Addr::new(10, 240, 0, 3).into()]);
+    });
+
+    assert!(explanation.ok);
+    assert_eq!(explanation.steps[0].detail, "2.web resolves to other replicas while b is on a bad line");
+}
+
+#[test]
+fn what_a_bad_line_loses_is_not_blamed_on_a_firewall_the_mtu_or_an_agent() {
+    let faults: [Harm; 3] = [
+        |near, _| silent(near),
+        |near, _| probes(near).fabric_full = PingResult::Timeout,
+        |_, far| *far = HostSide { state: Err("timeout".into()), probes: None, echoes_received: None },
+    ];
+    for fault in faults {
+        let mut near = side(1, 2);
+        let mut far = side(2, 1);
+        other(&mut near).line = Some(LOSSY);
+        fault(&mut near, &mut far);
+
+        let explanation = check_path(end("a", 1), end("b", 2), &near, &far, None, Vec::new());
+
+        let step = explanation.steps.iter().find(|step| step.state == StepState::Failed).unwrap();
+        assert!(step.hint.as_ref().unwrap().starts_with("the bad line may have lost"), "{step:?}");
+    }
+}
+
+#[test]
+fn a_blocked_network_is_not_blamed_on_the_port() {
+    let explanation = explained(|near, far| {
+        silent(near);
+        other(far).is_network_blocked = true;
+    });
+
+    let step = explanation.steps.iter().find(|step| step.state == StepState::Failed).unwrap();
+    assert!(step.step == StepKind::Underlay && step.hint.as_ref().unwrap().contains("VNI"), "{step:?}");
+    assert_eq!(
+        explanation.warnings,
+        ["no packets pass between a and b in this network, although they do in others"]
+    );
+}
+
+#[test]
+fn the_answer_of_a_host_that_measures_no_lines_is_understood() {
+    let old = r#"{"state":"ready","address":"10.240.0.2","owns_address":true,"liveness":"alive","is_last_resort":false}"#;
+    assert_eq!(&serde_json::from_str::<RemoteMember>(old).unwrap(), other(&mut side(1, 2)));
 }
