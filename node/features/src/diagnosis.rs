@@ -3,6 +3,7 @@
 mod answers;
 pub mod explain;
 pub(crate) mod history;
+pub mod lines;
 pub(crate) mod missing_names;
 
 pub(crate) use answers::start;

@@ -39,6 +39,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use findings::other_vxlan_port;
+pub use line_findings::{LINE_BAD, OWN_LINE_BAD};
 pub use packets::carry_packets;
 
 use self::plan::PlanSettings;

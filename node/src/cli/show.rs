@@ -1,5 +1,7 @@
 //! `warren ps`, `dns ls`, `status` and `events`.
 
+mod lines;
+
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -16,6 +18,7 @@ use node_state::host::{Event, rfc3339};
 use node_state::text::{count, duration, some_names};
 use time::UtcOffset;
 
+use self::lines::RegionLines;
 use super::network::addresses as addresses_of;
 use super::output::{self, Output};
 
@@ -205,15 +208,17 @@ fn text_of_all(hosts: &[HostFindings]) -> Vec<String> {
     }
 
     // A finding about the region appears once, with all hosts that report it.
+    let region_lines = RegionLines::of(hosts);
     let mut reporters = BTreeMap::<_, Vec<String>>::new();
     for host in hosts {
-        let name = format!("{}{}", host.host, if host.limited { " (limited)" } else { "" });
-        for finding in &host.findings {
-            reporters
-                .entry((finding.severity, &finding.code, &finding.message))
-                .or_default()
-                .push(name.clone());
+        for finding in host.findings.iter().filter(|finding| !region_lines.covers(&host.host, finding)) {
+            let key = (finding.severity, finding.code.as_str(), finding.message.clone());
+            reporters.entry(key).or_default().push(reporter_name(host));
         }
+    }
+    for verdict in region_lines.verdicts() {
+        let names = hosts.iter().filter(|host| verdict.reporters.contains(&host.host)).map(reporter_name);
+        reporters.insert((Severity::Warning, verdict.code, verdict.message), names.collect());
     }
 
     lines.push(String::new());
@@ -226,6 +231,10 @@ fn text_of_all(hosts: &[HostFindings]) -> Vec<String> {
         lines.push(format!("{number:>2}. {severity} on {}: {message} [{code}]", some_names(names)));
     }
     lines
+}
+
+fn reporter_name(host: &HostFindings) -> String {
+    format!("{}{}", host.host, if host.limited { " (limited)" } else { "" })
 }
 
 fn text(status: &Status) -> Vec<String> {

@@ -10,6 +10,7 @@ use gossip::Liveness;
 use gossip::id::HostId;
 use node_agent::AgentState;
 use node_features::diagnosis::ListFindings;
+use node_features::diagnosis::lines::{LINE_CODES, ListLines, PeerLine};
 use node_state::error::Error;
 use node_state::finding::Finding;
 use node_state::text::schema;
@@ -35,6 +36,10 @@ pub struct HostFindings {
     pub findings: Vec<Finding>,
     /// Why the host has not answered; null if it has.
     pub error: Option<String>,
+    /// While any host reports a bad line or a blocked network: this host's lines that have a fault, those to the hosts
+    /// that others complain about, and a few good ones; at most 100. Otherwise empty.
+    #[serde(default)]
+    pub lines: Vec<PeerLine>,
 }
 
 pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<Vec<HostFindings>>, Rejection> {
@@ -54,21 +59,54 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Result<Json<Vec<HostFin
     hosts.extend(state.journal.region.absent.keys().cloned());
 
     let reports = stream::iter(hosts).map(|host| report(&api, &state, host));
-    Ok(Json(reports.buffered(CONCURRENCY).collect().await))
+    let reports = reports.buffered(CONCURRENCY).collect().await;
+    Ok(Json(with_lines(&api, reports).await))
+}
+
+/// Whose fault a bad line is shows only beside the good ones, which no finding names.
+async fn with_lines(api: &ApiState, reports: Vec<HostFindings>) -> Vec<HostFindings> {
+    let findings = reports.iter().flat_map(|report| &report.findings);
+    let about_lines = findings.filter(|finding| LINE_CODES.contains(&finding.code.as_str()));
+    let subjects =
+        BTreeSet::from_iter(about_lines.filter_map(|finding| finding.subject.parse::<HostId>().ok()));
+    if subjects.is_empty() {
+        return reports;
+    }
+
+    let request = ListLines { hosts: subjects.into_iter().take(ListLines::MAX).collect() };
+    let reports = stream::iter(reports).map(|report| add_lines(api, &request, report));
+    reports.buffered(CONCURRENCY).collect().await
+}
+
+async fn add_lines(api: &ApiState, request: &ListLines, mut report: HostFindings) -> HostFindings {
+    if report.error.is_none() {
+        // Agents before 0.10.0 do not know the request.
+        report.lines = api.agent.handle.ask(&report.host, request, TIMEOUT).await.unwrap_or_default();
+        report.lines.truncate(ListLines::MAX);
+    }
+    report
 }
 
 async fn report(api: &ApiState, state: &AgentState, host: HostId) -> HostFindings {
     let limited = state.view.hosts.get(&host).is_some_and(|host| host.is_limited());
     let mut findings = match ask(api, state, &host).await {
         Ok(findings) => findings,
-        Err(error) => return HostFindings { host, limited, findings: Vec::new(), error: Some(error) },
+        Err(error) => {
+            return HostFindings {
+                host,
+                limited,
+                findings: Vec::new(),
+                error: Some(error),
+                lines: Vec::new(),
+            };
+        }
     };
 
     findings.truncate(ListFindings::MAX);
     for finding in findings.iter_mut().filter(|_| limited) {
         finding.repair = None;
     }
-    HostFindings { host, limited, findings, error: None }
+    HostFindings { host, limited, findings, error: None, lines: Vec::new() }
 }
 
 async fn ask(api: &ApiState, state: &AgentState, id: &HostId) -> Result<Vec<Finding>, String> {

@@ -19,6 +19,7 @@ use node_state::host::{HostState, projection};
 use serde::{Deserialize, Serialize};
 
 use super::explain::{LocalMember, PathInputs, PathQuery, PathState, ProbeResults, RemoteMember};
+use super::lines::{self, ListLines};
 use crate::paths::Paths;
 use crate::paths::echoes::{Echoes, ProbeRequest};
 use crate::paths::report::LineDetail;
@@ -69,6 +70,7 @@ pub(crate) fn start<K: Kernel>(handle: &Handle, registry: &mut Registry, kernel:
     registry.answer(&(handle.clone(), kernel.clone(), paths.clone()), inspect);
     registry.answer(&context, probe);
     registry.answer(&context, drift);
+    registry.answer(&(handle.clone(), paths.clone()), list_lines);
 
     let findings = registry.findings.clone();
     registry.answer(handle, move |handle, _, ListFindings| list_findings(handle, findings.clone()));
@@ -80,6 +82,14 @@ async fn list_findings(handle: Handle, findings: Findings) -> Option<Vec<Finding
     let mut found = findings.collect_in_turn(state, ledger).await.ok()?;
     found.truncate(ListFindings::MAX);
     Some(found)
+}
+
+async fn list_lines(
+    (handle, paths): (Handle, Paths),
+    _: HostId,
+    request: ListLines,
+) -> Option<Vec<lines::PeerLine>> {
+    Some(lines::list(&handle.snapshot(), paths.lines(), &request))
 }
 
 /// The state of the path from a local member to another member, as seen by this host.
