@@ -12,6 +12,7 @@ use gossip::stand_in::is_stand_in;
 use node_api::HostRow;
 use node_api::client::Client;
 use node_api::client::http::segment;
+use node_features::paths::report::{LineDetail, LineFault};
 use node_state::error::Error;
 use node_state::text::milliseconds;
 
@@ -85,6 +86,17 @@ fn liveness(host: &HostRow) -> String {
     words
 }
 
+/// The column LOSS. It has no spaces, so that scripts can split a row.
+fn loss(line: Option<LineDetail>) -> String {
+    let Some(line) = line else { return "-".to_owned() };
+    let fault = match line.fault {
+        None => "",
+        Some(LineFault::Loss) => ",bad",
+        Some(LineFault::Flapping) => ",flapping",
+    };
+    format!("{:.0}%{fault}", 100.0 * line.loss)
+}
+
 fn table(hosts: &[HostRow], out: &Output) {
     // New columns come last, so that the others keep their places.
     let has_limits = hosts.iter().any(|host| host.limit.is_some());
@@ -93,6 +105,7 @@ fn table(hosts: &[HostRow], out: &Output) {
     let shown = head.len();
     head.extend(has_limits.then_some("LIMIT"));
     head.push("ISSUER");
+    head.extend(out.is_wide().then_some("LOSS"));
     out.rows(hosts, &head, |h| {
         let relay = h.relay_addresses.iter().map(ToString::to_string).chain(h.relay_name.clone());
         let relay = Vec::from_iter(relay.chain(h.tcp_port.map(|port| format!("{port}/tcp"))));
@@ -110,6 +123,11 @@ fn table(hosts: &[HostRow], out: &Output) {
         ];
         let limit = h.limit.as_ref().map_or_else(|| "-".to_owned(), |networks| networks.join(","));
         let issuer = if h.issuer { "yes" } else { "-" };
-        cells.into_iter().take(shown).chain(has_limits.then_some(limit)).chain([issuer.to_owned()]).collect()
+
+        let mut row = Vec::from_iter(cells.into_iter().take(shown));
+        row.extend(has_limits.then_some(limit));
+        row.push(issuer.to_owned());
+        row.extend(out.is_wide().then(|| loss(h.line)));
+        row
     });
 }

@@ -9,7 +9,7 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::view::Host;
 use node_features::paths::plan::from_outside;
-use node_features::paths::report::PathDetail;
+use node_features::paths::report::{LineDetail, PathDetail};
 use node_state::host::projection::HostReach;
 use node_state::host::{EventKind, limit};
 use node_state::text::schema;
@@ -51,6 +51,9 @@ pub struct HostRow {
     /// The path from the agent that responds; null for its own host.
     #[serde(default)]
     pub path: Option<PathDetail>,
+    /// The line from the agent that responds; null unless the host shares a network with it, and has answered lately.
+    #[serde(default)]
+    pub line: Option<LineDetail>,
     /// Where remote hosts reach it, if it is a relay.
     #[serde(default)]
     pub relay_addresses: Vec<SocketAddr>,
@@ -83,6 +86,7 @@ pub(crate) async fn list(State(api): State<ApiState>) -> Json<Vec<HostRow>> {
         generation: host.generation,
         version: host.release().map(str::to_owned),
         path: api.agent.paths.to(id, &state),
+        line: api.agent.paths.line_to(id),
         relay_addresses: host.relay_addresses().to_vec(),
         relay_name: from_outside(host).seed,
         tcp_port: host.records.host.tcp_port,

@@ -42,6 +42,9 @@ pub struct MemberRow {
     /// Whether calls from the responding host reach its host.
     #[serde(default)]
     pub reach: Option<HostReach>,
+    /// Whether the line to its host is bad, so that calls from the responding host prefer other replicas.
+    #[serde(default)]
+    pub bad_line: bool,
     /// Whether its host is drained, which removes the member from DNS.
     pub draining: bool,
     /// The member's network.
@@ -175,6 +178,7 @@ pub(crate) async fn list(
             host: host.clone(),
             liveness: standing.as_str().into(),
             reach: state.view.hosts.get(host).map(|host| HostReach::in_network(&state.view, host, *network)),
+            bad_line: state.view.hosts.get(host).is_some_and(|host| host.has_bad_line()),
             draining: state.view.hosts.get(host).is_some_and(|h| h.records.host.draining),
             network: *network,
             network_name: ledger.networks.written(*network).name().cloned(),
