@@ -11,6 +11,8 @@ use node_api::{HostDiagnosis, RemoteHost, Status};
 use node_daemon::ports::PortOwner;
 use node_features::certificates;
 use node_features::diagnosis::explain::PingResult;
+use node_features::diagnosis::lines::{LINE_CODES, NETWORK_BLOCKED};
+use node_features::paths::OWN_LINE_BAD;
 use node_features::paths::fault::PathFault;
 use node_features::paths::report::PathKind;
 use node_state::error::Error;
@@ -302,13 +304,40 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, findings: &[Finding], vxlan_port: u1
             "the agent repairs drift within 30 s; if it recurs, another program is changing these objects",
         ),
     };
-    let others = diagnosis.hosts.iter().flat_map(|host| [clock(host), path(host, vxlan_port)]);
+    let about_lines = Vec::from_iter(findings.iter().filter(|finding| is_about_line(finding)));
+    let others =
+        diagnosis.hosts.iter().flat_map(|host| [clock(host), path_on_line(host, vxlan_port, &about_lines)]);
+    let lines = about_lines.iter().map(|finding| rendered("line", finding));
     let underlay =
         diagnosis.underlay.iter().map(|text| match findings.iter().find(|of| of.message == *text) {
             Some(found) => rendered("underlay", found),
             None => checked("underlay", Health::Warning, text).hint("see `warren status`"),
         });
-    [drift].into_iter().chain(others).chain(underlay).collect()
+    [drift].into_iter().chain(others).chain(lines).chain(underlay).collect()
+}
+
+/// Whether a finding is about a bad line or a blocked network.
+pub fn is_about_line(finding: &Finding) -> bool {
+    LINE_CODES.contains(&finding.code.as_str())
+}
+
+/// Like [`path`], but does not blame a firewall or the MTU for what a known fault of the line explains.
+fn path_on_line(other: &RemoteHost, port: u16, about_lines: &[&Finding]) -> CheckResult {
+    let result = path(other, port);
+    let is_silent =
+        matches!(other.evidence().fault(&other.host), Some(PathFault::SilentTunnel | PathFault::SilentLink));
+
+    for finding in
+        about_lines.iter().filter(|of| of.code == OWN_LINE_BAD || of.subject == other.host.as_str())
+    {
+        // The probes of the ports use no network of the containers.
+        let is_cause =
+            if finding.code == NETWORK_BLOCKED { is_silent } else { result.state >= Health::Warning };
+        if is_cause {
+            return result.hint("repair what the check `line` has found, which may have lost these probes");
+        }
+    }
+    result
 }
 
 fn clock(other: &RemoteHost) -> CheckResult {

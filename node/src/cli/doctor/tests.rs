@@ -3,6 +3,8 @@ use node_api::{HostDiagnosis, RemoteHost};
 use node_daemon::ports::{PortOwner, sockets};
 use node_features::diagnosis::explain::PingResult;
 
+use node_state::finding::Finding;
+
 use super::checks::*;
 
 #[test]
@@ -72,4 +74,37 @@ fn clocks_tunnels_and_drift_are_checked() {
     // Every problem has a hint.
     let all = [kernel("4.1"), disk("/x", Err("no")), disk("/x", Ok(1)), resolver(0, None), resolver(2, None)];
     assert!(all.iter().all(|finding| finding.state > Health::Unknown && finding.hint.is_some()));
+}
+
+/// The checks of the path to `b`, whose ping has this result, and of the line.
+fn checks_beside(finding: Finding, ping: PingResult) -> Vec<CheckResult> {
+    let host = RemoteHost {
+        path: None,
+        host: "b".parse().unwrap(),
+        clock_ahead_ms: Some(0),
+        response_us: None,
+        vxlan: Some(ping),
+        port_probe: None,
+    };
+    diagnosis(&HostDiagnosis { hosts: vec![host], ..Default::default() }, &[finding], 4789).split_off(2)
+}
+
+#[test]
+fn a_bad_line_warns_although_a_ping_passes() {
+    let checks = checks_beside(Finding::warning("line-bad", "b", "it loses", "look"), PingResult::Reply(300));
+    assert_eq!(checks[1].check, "line");
+    assert_eq!(checks[1].state, Health::Warning);
+}
+
+#[test]
+fn a_ping_that_a_bad_line_has_lost_is_not_blamed_on_a_firewall() {
+    for (code, subject, hint) in [
+        ("line-bad", "b", "repair what"),
+        ("own-line-bad", "a", "repair what"),
+        ("network-blocked", "b", "repair what"),
+        ("line-bad", "c", "allow UDP"),
+    ] {
+        let checks = checks_beside(Finding::warning(code, subject, "it loses", "look"), PingResult::Timeout);
+        assert!(checks[0].hint.as_ref().unwrap().starts_with(hint), "{code}: {checks:?}");
+    }
 }
