@@ -174,6 +174,7 @@ pub(super) async fn page(
         let broken = Vec::from_iter(api.agent.paths.broken_tunnels().into_keys());
         let paths = document::HostPaths {
             all: api.agent.paths.all(&state),
+            lines: api.agent.paths.lines(),
             broken,
             relayed_bytes: api.agent.paths.relayed_bytes(),
         };

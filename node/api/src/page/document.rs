@@ -7,7 +7,8 @@ use gossip::id::HostId;
 use gossip::record::MemberState;
 use gossip::{Liveness, View};
 use node_agent::AgentState;
-use node_features::paths::report::PathDetail;
+use node_features::paths::OWN_LINE_BAD;
+use node_features::paths::report::{LineDetail, LineFault, PathDetail};
 use node_state::finding::{Finding, Severity};
 use node_state::host::EventKind;
 use node_state::text::{count, size};
@@ -28,6 +29,7 @@ const LISTED_MAX: usize = 12;
 /// This host's paths to the others.
 pub(super) struct HostPaths {
     pub(super) all: BTreeMap<HostId, PathDetail>,
+    pub(super) lines: BTreeMap<HostId, LineDetail>,
     /// The hosts whose tunnels are down.
     pub(super) broken: Vec<HostId>,
     pub(super) relayed_bytes: u64,
@@ -51,7 +53,7 @@ pub(super) fn render(
         to_do("problems", "To do, most important first", &messages(status, Severity::Problem)),
         networks(status, &state.view, scene),
         scene.map_or_else(|| section("map", "No network found", "", missing), network::render),
-        hosts(state, paths),
+        hosts(status, state, paths),
         to_do("warnings", "Warnings", &messages(status, Severity::Warning)),
         events(state),
     ];
@@ -109,7 +111,7 @@ fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
     let mut counts: BTreeMap<_, (usize, usize)> = BTreeMap::new();
     for (network, member) in members(view) {
         let (ready, all) = counts.entry(network).or_default();
-        *ready += usize::from(member.tone == Tone::Ok);
+        *ready += usize::from(member.is_ready());
         *all += 1;
     }
 
@@ -144,11 +146,22 @@ fn networks(status: &Status, view: &View, scene: Option<&Scene>) -> String {
 }
 
 /// All hosts, the unhealthy ones first.
-fn hosts(state: &AgentState, paths: &HostPaths) -> String {
+fn hosts(status: &Status, state: &AgentState, paths: &HostPaths) -> String {
+    let is_own_line_bad = status.findings.iter().any(|finding| finding.code == OWN_LINE_BAD);
     let tiles = state.view.remaining_hosts().map(|(id, host)| {
+        let line = paths.lines.get(id);
+        // The loss to the others is not their fault if this host's own line is bad.
+        let has_bad_line = if is_own_line_bad {
+            *id == status.host || host.has_bad_line()
+        } else {
+            line.is_some_and(|line| line.fault.is_some())
+        };
+        let is_blocked = host.line.as_ref().is_some_and(|faults| !faults.silent_networks.is_empty());
         let (tone, health) = match host.liveness {
             liveness if !liveness.is_up() => (Tone::Bad, liveness.as_str()),
             _ if paths.broken.contains(id) => (Tone::Bad, "tunnel down"),
+            _ if is_blocked => (Tone::Warn, "network blocked"),
+            _ if has_bad_line => (Tone::Warn, "bad line"),
             _ if host.records.host.draining => (Tone::Warn, "draining"),
             Liveness::Alive => (Tone::Ok, "alive"),
             liveness => (Tone::Warn, liveness.as_str()),
@@ -160,10 +173,11 @@ fn hosts(state: &AgentState, paths: &HostPaths) -> String {
             None => address,
         };
         let tile = format!(
-            "<li class={}><div><b>{}</b><small>{}</small><small>{}</small><small>{}</small></div>",
+            "<li class={}><div><b>{}</b><small>{}</small>{}<small>{}</small><small>{}</small></div>",
             tone.class(),
             escape(id),
             tone.mark(health),
+            line.map(line_note).unwrap_or_default(),
             count(members, "member"),
             place,
         );
@@ -179,6 +193,15 @@ fn hosts(state: &AgentState, paths: &HostPaths) -> String {
         if paths.relayed_bytes > 0 { &relayed } else { "" },
         &format!("<ul class=tiles>{tiles}</ul>"),
     )
+}
+
+/// The row of a host's tile about its line. Empty if that loses nothing.
+pub(super) fn line_note(line: &LineDetail) -> String {
+    match line.fault {
+        Some(LineFault::Flapping) => "<small>keeps failing</small>".to_owned(),
+        None if line.loss < 0.01 => String::new(),
+        _ => format!("<small>{} loss</small>", line.loss_text()),
+    }
 }
 
 /// The page has no authentication, so it does not tell of tokens or of ports outside of the private networks.

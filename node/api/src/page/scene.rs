@@ -17,6 +17,8 @@ use crate::client::http::segment;
 /// Maximum number of failing edges per client that get priority, so that a port scanner cannot fill the map.
 const FAILING_PER_CLIENT: usize = 3;
 
+const BAD_LINE: &str = "bad-line";
+
 pub(super) struct Scene<'a> {
     pub map: &'a TrafficMap,
     pub network: String,
@@ -34,6 +36,13 @@ pub(super) struct SceneMember<'a> {
     pub record: &'a MemberRecord,
     pub tone: Tone,
     pub state: &'static str,
+}
+
+impl SceneMember<'_> {
+    /// A member on a bad line is ready too: it gets the calls that no other replica can take.
+    pub(super) fn is_ready(&self) -> bool {
+        self.tone == Tone::Ok || self.state == BAD_LINE
+    }
 }
 
 impl<'a> Scene<'a> {
@@ -93,9 +102,13 @@ impl<'a> Scene<'a> {
     /// An app's health, as a `Tone` and a label: whether its members are ready and serving their clients.
     pub(super) fn health(&self, app: &Workload) -> (Tone, String) {
         let Some(members) = self.apps.get(app) else { return (Tone::Warn, "no members".to_owned()) };
-        match members.iter().filter(|member| member.tone == Tone::Ok).count() {
+        let on_bad_lines = members.iter().filter(|member| member.state == BAD_LINE).count();
+        match members.iter().filter(|member| member.is_ready()).count() {
             ready if ready == members.len() && self.failing.contains(app) => {
                 (Tone::Bad, "failing".to_owned())
+            }
+            ready if ready == members.len() && on_bad_lines > 0 => {
+                (Tone::Warn, format!("{on_bad_lines} of {ready} on bad line"))
             }
             ready if ready == members.len() => (Tone::Ok, format!("{ready} ready")),
             ready => (
@@ -160,20 +173,22 @@ pub(super) fn members(view: &View) -> impl Iterator<Item = (NetworkId, SceneMemb
     view.remaining_hosts().flat_map(move |(id, host)| {
         let live = host.records.members.iter().filter(|(_, record)| record.state != MemberState::Released);
         live.map(move |((network, _), record)| {
-            let (tone, state) = member_state(view, host, record);
+            let (tone, state) = member_state(view, host, *network, record);
             (*network, SceneMember { host: id, record, tone, state })
         })
     })
 }
 
-fn member_state(view: &View, host: &Host, record: &MemberRecord) -> (Tone, &'static str) {
+fn member_state(view: &View, host: &Host, network: NetworkId, record: &MemberRecord) -> (Tone, &'static str) {
+    let reach = HostReach::in_network(view, host, network);
     match Readiness::of(view, host, record) {
         Readiness::Released | Readiness::HostDown => (Tone::Bad, "unreachable"),
-        _ if HostReach::of(view, host) == HostReach::Blocked => (Tone::Bad, "unreachable"),
-        _ if HostReach::of(view, host) == HostReach::WithoutAgent => (Tone::Warn, "no-agent"),
+        _ if reach == HostReach::Blocked => (Tone::Bad, "unreachable"),
+        _ if reach == HostReach::WithoutAgent => (Tone::Warn, "no-agent"),
         Readiness::Joining => (Tone::Warn, "joining"),
         Readiness::HostDrained | Readiness::Drained | Readiness::Stopping => (Tone::Warn, "draining"),
         Readiness::Pending | Readiness::Unhealthy => (Tone::Bad, "unhealthy"),
+        _ if host.has_bad_line() => (Tone::Warn, BAD_LINE),
         Readiness::Starting | Readiness::Serving => (Tone::Ok, "ready"),
     }
 }

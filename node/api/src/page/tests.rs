@@ -1,7 +1,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gossip::record::MemberState;
+use gossip::view::{Host, LineFaults};
 use gossip::{Liveness, View};
+use node_features::paths::report::{LineDetail, LineFault};
 use node_features::traffic::{Gap, Workload};
 use node_state::host::projection::fixtures::{entry, pn, view};
 
@@ -113,4 +115,36 @@ async fn a_flood_of_page_requests_causes_bounded_work_on_other_hosts() {
         let _ = timeout(Duration::from_millis(10), requests).await;
     }
     assert_eq!(STARTED.each_ref().map(|started| started.load(Ordering::Relaxed)), [4, 6]);
+}
+
+/// The health of an app with one member on `a`, and one on `b`, whose line has these faults.
+fn health_with(faults: LineFaults) -> (Tone, String) {
+    let members = [1, 2].map(|n| entry(n, MemberState::Ready));
+    let mut view = view(&[("a", Liveness::Alive, &members[..1]), ("b", Liveness::Alive, &members[1..])]);
+    let id = "b".parse().unwrap();
+    let host = Host { line: Some(Arc::new(faults)), ..view.hosts[&id].clone() };
+    view.hosts.insert(id, host);
+
+    let map = map(Vec::new());
+    let scene = Scene::new(&view, &map, None);
+    scene.health(scene.excerpt(1).0[0])
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_on_a_bad_line_or_in_a_blocked_network_are_marked() {
+    let bad = LineFaults { is_bad: true, ..LineFaults::default() };
+    assert_eq!(health_with(bad), (Tone::Warn, "1 of 2 on bad line".to_owned()));
+
+    let blocked = LineFaults { is_bad: false, silent_networks: [pn()].into() };
+    assert_eq!(health_with(blocked), (Tone::Warn, "1 of 2 ready".to_owned()));
+}
+
+#[test]
+fn a_tile_shows_a_line_that_loses_packets_or_keeps_failing() {
+    let good = LineDetail { loss: 0.0, outages: 0, fault: None, avoided: false };
+    assert_eq!(document::line_note(&good), "");
+    assert_eq!(document::line_note(&LineDetail { loss: 0.04, ..good }), "<small>4 % loss</small>");
+
+    let flapping = LineDetail { fault: Some(LineFault::Flapping), ..good };
+    assert_eq!(document::line_note(&flapping), "<small>keeps failing</small>");
 }

@@ -212,6 +212,26 @@ fn a_browser_shows_traffic_and_explains_failures() {
 
 #[test]
 #[ignore = "needs Chromium: make monitoring"]
+fn a_browser_shows_a_bad_line() {
+    let lab = Lab::new("brown-out");
+    let hosts = lab.region(&["host-a", "host-b", "host-c"]);
+    let mut shop = Apps::new("shop", &hosts);
+    shop.add("proxy", &[0]);
+    shop.add("web", &[2, 1]);
+    shop.add("db", &[2]);
+    // A child of `serve_tcp` would outlive the test if the line lost the end of its connection.
+    let _servers = [shop.containers["web"].0.echo(80), shop.containers["db"].0.echo(5432)];
+    shop.tcp("proxy", "web", 80, 2);
+    shop.tcp("web", "db", 5432, 2);
+    shows(&hosts[0], "/", "Explain web to db");
+
+    hosts[2].lose_packets(30);
+    shows(&hosts[0], "/", "1 of 2 on bad line");
+    visit(&hosts[0], "lossy");
+}
+
+#[test]
+#[ignore = "needs Chromium: make monitoring"]
 fn a_browser_shows_200_apps() {
     let lab = Lab::new("apps");
     let hosts = lab.region(&["host-a", "host-b", "host-c"]);

@@ -73,6 +73,15 @@ const visits = {
     await audit(page, 'explain', false);
   },
 
+  async lossy(page) {
+    await page.goto(`${PAGE}?network=shop`);
+    await shows(page, '#hosts', '% loss');
+    await audit(page, 'lossy');
+    await page.locator('[id="row/web/db"]').click();
+    await shows(page, '#steps', 'the line between host-b and host-c loses');
+    await audit(page, 'lossy-explain', false);
+  },
+
   async large(page) {
     await page.goto(PAGE);
     assert.equal((await page.$$('[data-app]')).length, 200);
