@@ -3,6 +3,7 @@
 mod advice;
 mod api;
 mod autoscaling;
+mod bad_lines;
 mod counters;
 pub mod doctor;
 mod explain;
