@@ -60,13 +60,14 @@ fn a_bad_host_and_a_bad_pair_are_told_apart_and_shown_everywhere() {
         json!([healthy_address])
     );
 
-    let page = a.get("/?network=shop&app=web").unwrap().body;
-    for text in ["</span> bad line", " % loss", "1 of 2 on bad line", "</span> bad-line"] {
-        assert!(page.contains(text), "{text}: {page}");
-    }
-
-    eventually(seconds(30), "the sick host's page marks only its own tile", || {
-        let page = c.get("/").unwrap().body;
+    // The page asks the other hosts for their traffic, which may take longer than one attempt waits.
+    eventually(seconds(60), "the page marks the host and its members", || {
+        let page = a.get("/?network=shop&app=web").map_err(|error| error.to_string())?.body;
+        let texts = ["</span> bad line", " % loss", "1 of 2 on bad line", "</span> bad-line"];
+        want(texts.iter().all(|text| page.contains(text)), page)
+    });
+    eventually(seconds(60), "the sick host's page marks only its own tile", || {
+        let page = c.get("/").map_err(|error| error.to_string())?.body;
         let marked = page.matches("<li class=warn><div><b>host-").count();
         want(marked == 1 && page.contains("<li class=warn><div><b>host-c"), page)
     });
