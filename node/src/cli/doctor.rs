@@ -66,7 +66,6 @@ pub fn run(socket: Option<PathBuf>, args: &DoctorArgs, out: &Output) -> Result<E
             config.as_ref().map_or(DEFAULT_VXLAN_PORT, |c| c.underlay.vxlan_port),
         ));
         let others = status.warnings.iter().filter(|text| !diagnosis.underlay.contains(text));
-        let others = others.filter(|text| !status.finding(text).is_some_and(checks::is_about_line));
         warnings.extend(others.map(|text| status.with_code(text)));
         are_hosts_reached = !diagnosis.hosts.is_empty()
             && diagnosis

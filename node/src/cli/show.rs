@@ -150,7 +150,6 @@ fn state_word(member: &MemberRow) -> String {
         Some(Readiness::HostDrained | Readiness::Drained | Readiness::Stopping) => "draining",
         Some(Readiness::Pending | Readiness::Unhealthy) => "unhealthy",
         Some(_) if member.awaits_ordinal => "successor",
-        Some(_) if member.bad_line => "bad-line",
         Some(Readiness::Starting | Readiness::Serving) => "ready",
         // The agent is older than this command, as between an upgrade and its restart.
         None if member.state == MemberState::Joining => "joining",

@@ -304,21 +304,16 @@ pub fn diagnosis(diagnosis: &HostDiagnosis, findings: &[Finding], vxlan_port: u1
             "the agent repairs drift within 30 s; if it recurs, another program is changing these objects",
         ),
     };
-    let about_lines = Vec::from_iter(findings.iter().filter(|finding| is_about_line(finding)));
+    let about_lines =
+        Vec::from_iter(findings.iter().filter(|finding| LINE_CODES.contains(&finding.code.as_str())));
     let others =
         diagnosis.hosts.iter().flat_map(|host| [clock(host), path_on_line(host, vxlan_port, &about_lines)]);
-    let lines = about_lines.iter().map(|finding| rendered("line", finding));
     let underlay =
         diagnosis.underlay.iter().map(|text| match findings.iter().find(|of| of.message == *text) {
             Some(found) => rendered("underlay", found),
             None => checked("underlay", Health::Warning, text).hint("see `warren status`"),
         });
-    [drift].into_iter().chain(others).chain(lines).chain(underlay).collect()
-}
-
-/// Whether a finding is about a bad line or a blocked network.
-pub fn is_about_line(finding: &Finding) -> bool {
-    LINE_CODES.contains(&finding.code.as_str())
+    [drift].into_iter().chain(others).chain(underlay).collect()
 }
 
 /// Like [`path`], but does not blame a firewall or the MTU for what a known fault of the line explains.
@@ -334,7 +329,8 @@ fn path_on_line(other: &RemoteHost, port: u16, about_lines: &[&Finding]) -> Chec
         let is_cause =
             if finding.code == NETWORK_BLOCKED { is_silent } else { result.state >= Health::Warning };
         if is_cause {
-            return result.hint("repair what the check `line` has found, which may have lost these probes");
+            return result
+                .hint("repair the line that `warren status` warns of, which may have lost these probes");
         }
     }
     result

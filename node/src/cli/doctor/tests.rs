@@ -76,7 +76,7 @@ fn clocks_tunnels_and_drift_are_checked() {
     assert!(all.iter().all(|finding| finding.state > Health::Unknown && finding.hint.is_some()));
 }
 
-/// The checks of the path to `b`, whose ping has this result, and of the line.
+/// The check of the path to `b`, whose ping has this result.
 fn checks_beside(finding: Finding, ping: PingResult) -> Vec<CheckResult> {
     let host = RemoteHost {
         path: None,
@@ -90,18 +90,11 @@ fn checks_beside(finding: Finding, ping: PingResult) -> Vec<CheckResult> {
 }
 
 #[test]
-fn a_bad_line_warns_although_a_ping_passes() {
-    let checks = checks_beside(Finding::warning("line-bad", "b", "it loses", "look"), PingResult::Reply(300));
-    assert_eq!(checks[1].check, "line");
-    assert_eq!(checks[1].state, Health::Warning);
-}
-
-#[test]
 fn a_ping_that_a_bad_line_has_lost_is_not_blamed_on_a_firewall() {
     for (code, subject, hint) in [
-        ("line-bad", "b", "repair what"),
-        ("own-line-bad", "a", "repair what"),
-        ("network-blocked", "b", "repair what"),
+        ("line-bad", "b", "repair the line"),
+        ("own-line-bad", "a", "repair the line"),
+        ("network-blocked", "b", "repair the line"),
         ("line-bad", "c", "allow UDP"),
     ] {
         let checks = checks_beside(Finding::warning(code, subject, "it loses", "look"), PingResult::Timeout);

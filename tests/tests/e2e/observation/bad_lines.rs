@@ -3,8 +3,6 @@
 use serde_json::json;
 use tests::{Host, Lab, eventually, seconds, want};
 
-use super::doctor::doctor;
-
 /// Waits until a command succeeds and prints all these texts. On a bad line, one attempt may lose its requests.
 #[track_caller]
 fn prints(host: &Host, command: &str, texts: &[&str]) {
@@ -54,7 +52,8 @@ fn a_bad_host_and_a_bad_pair_are_told_apart_and_shown_everywhere() {
     reports_once(a, "host-a, host-b, host-c: the line of host-c is bad: towards host-a, host-b, it loses");
     the_loss_is_listed(a);
     prints(a, &explain, &["warning: the line between host-a and host-c loses", "no step has failed, but"]);
-    prints(a, "warren ps --all", &[" bad-line "]);
+    let members = a.warren(&["ps", "--all", "-o", "json"]).rows();
+    assert!(members.iter().all(|row| row["bad_line"] == (row["host"] == "host-c")), "{members:?}");
     assert_eq!(
         a.shell("warren dns lookup web.shop.internal -o json").json()["addresses"],
         json!([healthy_address])
@@ -72,8 +71,8 @@ fn a_bad_host_and_a_bad_pair_are_told_apart_and_shown_everywhere() {
         want(marked == 1 && page.contains("<li class=warn><div><b>host-c"), page)
     });
 
-    let checks = doctor(a, &[]);
-    assert!(checks.code == 7 && checks.stdout.contains("\"line-bad\""), "{checks:?}");
+    let checks = a.warren(&["doctor", "--config", &a.dir().join("agent.toml").display().to_string()]);
+    assert!(checks.stdout.contains("[line-bad]"), "{checks:?}");
 
     c.repair_cable();
     prints(a, "warren status --all", &["Nothing to do."]);
