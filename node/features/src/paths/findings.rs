@@ -30,7 +30,9 @@ pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
         let fault = of_path(paths, state, (id, host), broken.get(id).copied(), has_relay);
         findings.extend(fault.or_else(|| blocked_host(state, id, host)));
         findings.extend(slow_line(paths, id));
-        findings.extend(line_findings::silent_networks(state, id, host));
+        if let Some(since) = paths.tunnels.borrow().partly_silent.get(id) {
+            findings.extend(line_findings::silent_networks(state, id, host, since.elapsed()));
+        }
     }
     findings.extend(line_findings::bad_lines(&state.here.host, &paths.lines()));
     findings.extend(other_vxlan_port(state));

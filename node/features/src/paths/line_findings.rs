@@ -1,11 +1,12 @@
 //! Says whose line is bad, and in which networks no packets pass.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use gossip::id::HostId;
 use gossip::view::Host;
 use node_agent::AgentState;
-use node_state::finding::Finding;
+use node_state::finding::{Finding, Impact};
 use node_state::text::some_names;
 
 use super::report::LineDetail;
@@ -14,6 +15,9 @@ use super::report::LineDetail;
 pub const LINE_BAD: &str = "line-bad";
 /// The code of the finding about this host's own line.
 pub const OWN_LINE_BAD: &str = "own-line-bad";
+
+/// After this time, a silent network is a problem, as a silent tunnel is.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// `here` is this host.
 pub(super) fn bad_lines(here: &HostId, lines: &BTreeMap<HostId, LineDetail>) -> Vec<Finding> {
@@ -56,8 +60,14 @@ fn own_line(here: &HostId, lines: &BTreeMap<&HostId, &LineDetail>) -> Option<Fin
     Some(Finding::warning("own-line-bad", here, what, fix))
 }
 
-pub(super) fn silent_networks(state: &AgentState, id: &HostId, host: &Host) -> Option<Finding> {
-    let networks = &host.line.as_ref()?.silent_networks;
+pub(super) fn silent_networks(
+    state: &AgentState,
+    id: &HostId,
+    host: &Host,
+    silence: Duration,
+) -> Option<Finding> {
+    // Without an agent there, the networks take no turns.
+    let networks = &host.line.as_ref().filter(|_| host.liveness.is_up())?.silent_networks;
     let mut names = Vec::new();
     for network in networks {
         names.push(state.ledger_of(*network).networks.written(*network).to_string());
@@ -75,5 +85,9 @@ pub(super) fn silent_networks(state: &AgentState, id: &HostId, host: &Host) -> O
         "look for a firewall rule that matches the network's VNI, which `warren network ls` shows, and run `warren \
          status` on {id}"
     );
-    Some(Finding::warning("network-blocked", id, what, fix))
+    if silence < SILENCE_MAX {
+        Some(Finding::warning("network-blocked", id, what, fix))
+    } else {
+        Some(Finding::problem("tunnel-silent", Impact::Datapath, id, what, fix))
+    }
 }

@@ -232,6 +232,10 @@ impl TunnelProber {
         // Those who wait for the report wait for probes.
         self.report.send_if_modified(|tunnels| {
             before = std::mem::replace(&mut tunnels.lines, lines.clone());
+            tunnels.partly_silent.retain(|host, _| self.lines.has_silent_network(host));
+            for host in lines.keys().filter(|host| self.lines.has_silent_network(host)) {
+                tunnels.partly_silent.entry(host.clone()).or_insert_with(Instant::now);
+            }
             false
         });
 

@@ -121,9 +121,11 @@ fn a_blocked_network_leaves_the_others_their_calls_and_names() {
         wait_until_victim_is_avoided(&region);
         assert_eq!(reader.container.addresses("pages").len(), 2);
         reader.container.ask_tcp(pages[0].attached.address, CALL_PORT).unwrap();
-        assert_eq!(codes(&region.near), ["issuer-single", "network-blocked"]);
+        wait_for_finding(&region.near, ("tunnel-silent", "and victim in shop,"), seconds(45));
+        assert_eq!(codes(&region.near), ["tunnel-silent", "issuer-single"]);
         region.victim.repair_cable();
     });
+    wait_for_no_finding(&region.near, "tunnel-silent", seconds(20));
     region.wait_until_healthy();
 }
 

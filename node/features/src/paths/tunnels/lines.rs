@@ -140,6 +140,10 @@ impl Lines {
         self.hosts.get(id).is_some_and(|host| host.turns.has_doubt())
     }
 
+    pub(super) fn has_silent_network(&self, id: &HostId) -> bool {
+        self.hosts.get(id).is_some_and(|host| !host.turns.silent().is_empty())
+    }
+
     /// The hosts that answer pings, but no datagrams.
     pub(super) fn without_udp(&self) -> impl Iterator<Item = &HostId> {
         self.hosts.iter().filter(|(_, host)| host.line.lacks_udp()).map(|(id, _)| id)

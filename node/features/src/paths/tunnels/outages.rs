@@ -15,6 +15,8 @@ pub(crate) struct Tunnels {
     pub(crate) silent: BTreeMap<HostId, Silence>,
     /// Live hosts that have answered only pings, at least twice in a row. Only a port probe can tell whether UDP is lost.
     pub(crate) without_udp: BTreeSet<HostId>,
+    /// Since when each host has had networks in which no packets pass.
+    pub(crate) partly_silent: BTreeMap<HostId, Instant>,
     pub(crate) lines: BTreeMap<HostId, LineDetail>,
 }
 
