@@ -1,6 +1,7 @@
 //! Rehearses an outage: an operator's region, with clients, on the product's timers.
 
 mod client;
+mod connection;
 mod deploy;
 mod faults;
 pub mod file;
@@ -22,6 +23,7 @@ use self::faults::Faults;
 use self::outcome::{Outcome, Periods, SeenFinding, clock};
 use self::plan::{Action, HostSet, Plan};
 use self::replica::Replica;
+use crate::cluster::underlay::Impairments;
 use crate::cluster::{Cluster, RegionPlan, Timers};
 use crate::progress::Progress;
 use crate::trace::Trace;
@@ -79,7 +81,7 @@ impl Rehearsal<'_> {
         for host in plan.all_hosts().into_iter().filter(|host| plan.hosts[*host].is_remote) {
             self.cluster.make_remote(host);
         }
-        self.cluster.set_distances(&plan.round_trips, 0.0);
+        self.cluster.set_distances(&plan.round_trips, Impairments::new());
 
         // Real agents do not gossip and probe in lockstep.
         let spread = PROBE_PERIOD / plan.hosts.len() as u32;

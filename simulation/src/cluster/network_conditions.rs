@@ -7,7 +7,7 @@ use std::time::Duration;
 use gossip::testing::{Link, MemoryNetwork};
 use tokio::time::Instant;
 
-use super::underlay::Underlay;
+use super::underlay::{Impairments, Underlay};
 
 /// The loss rate above which a live host may be declared dead.
 const LOSS_MAX: f64 = 0.11;
@@ -23,6 +23,7 @@ pub struct NetworkConditions {
     links: Link,
     /// The directed pairs that have a distance of their own.
     pub(super) round_trips: BTreeMap<(usize, usize), Duration>,
+    pub(super) impairments: Impairments,
     /// Directed links that drop all messages.
     cuts: BTreeSet<(usize, usize)>,
     /// Those of them that are injected faults.
@@ -52,6 +53,7 @@ impl NetworkConditions {
             network,
             links: Link::default(),
             round_trips: BTreeMap::new(),
+            impairments: Impairments::new(),
             cuts: BTreeSet::new(),
             faults: BTreeSet::new(),
             unrelayed: Pairs::new(),
@@ -108,6 +110,7 @@ impl NetworkConditions {
             cuts: self.faults.clone(),
             round_trips: self.round_trips.clone(),
             loss: self.links.loss,
+            impairments: self.impairments.clone(),
             ..Underlay::default()
         }
     }

@@ -28,8 +28,28 @@ pub struct Underlay {
     /// The directed pairs of machines that drop all packets.
     pub(super) cuts: BTreeSet<(usize, usize)>,
     pub(super) round_trips: BTreeMap<(usize, usize), Duration>,
-    /// The share of packets that are lost between two machines.
+    /// The share of packets that are lost between any two machines.
     pub(super) loss: f64,
+    pub(super) impairments: Impairments,
+}
+
+/// The directed pairs of machines whose packets are lost or late.
+pub type Impairments = BTreeMap<(usize, usize), Impairment>;
+
+/// What the packets from one machine to another suffer.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub struct Impairment {
+    /// The share that is lost.
+    pub loss: f64,
+    /// How much longer each one takes.
+    pub delay: Duration,
+}
+
+impl Impairment {
+    /// The larger loss and the longer delay.
+    pub fn worst(self, other: Impairment) -> Impairment {
+        Impairment { loss: self.loss.max(other.loss), delay: self.delay.max(other.delay) }
+    }
 }
 
 /// What packets see of a machine.
@@ -162,12 +182,29 @@ impl Underlay {
 
     /// Draws whether a packet between two machines, or its answer, is lost by chance.
     pub fn loses_exchange(&self, a: usize, b: usize) -> bool {
-        a != b && self.loss > 0.0 && !rand::random_bool((1.0 - self.loss).powi(2))
+        let arriving = (1.0 - self.impairment(a, b).loss) * (1.0 - self.impairment(b, a).loss);
+        arriving < 1.0 && !rand::random_bool(arriving)
+    }
+
+    /// Draws whether one packet is lost by chance.
+    pub fn loses_packet(&self, from: usize, to: usize) -> bool {
+        let loss = self.impairment(from, to).loss;
+        loss > 0.0 && rand::random_bool(loss)
+    }
+
+    /// What the packets from one machine to another suffer.
+    pub fn impairment(&self, from: usize, to: usize) -> Impairment {
+        if from == to {
+            return Impairment::default();
+        }
+        let own = self.impairments.get(&(from, to)).copied().unwrap_or_default();
+        Impairment { loss: own.loss.max(self.loss), ..own }
     }
 
     /// How long an exchange between two machines takes.
     pub fn round_trip(&self, a: usize, b: usize) -> Duration {
-        self.round_trips.get(&(a, b)).copied().unwrap_or(NEARBY)
+        let distance = self.round_trips.get(&(a, b)).copied().unwrap_or(NEARBY);
+        distance + self.impairment(a, b).delay + self.impairment(b, a).delay
     }
 
     /// Whether both machines reach one running relay, which may be one of them.

@@ -9,7 +9,7 @@ use gossip::stand_in::LinkId;
 use gossip::testing::{Delay, Link};
 
 use super::surroundings::KernelSurroundings;
-use super::underlay::{Machine, Underlay};
+use super::underlay::{Impairments, Machine, Underlay};
 use super::{Cluster, HostState};
 
 impl Cluster {
@@ -34,14 +34,20 @@ impl Cluster {
         }
     }
 
-    /// Sets the round trip of these directed pairs, and the share of packets that all lose.
-    pub fn set_distances(&mut self, round_trips: &BTreeMap<(usize, usize), Duration>, loss: f64) {
-        self.conditions.set_links(Link { loss, ..Link::default() });
+    /// Sets the round trip of these directed pairs, and the loss and delay of some of them.
+    pub fn set_distances(
+        &mut self,
+        round_trips: &BTreeMap<(usize, usize), Duration>,
+        impairments: Impairments,
+    ) {
         self.conditions.round_trips = round_trips.clone();
         for (&(from, to), round_trip) in round_trips {
-            let link = Link { loss, ..Link::of(Delay::Fixed(*round_trip / 2)) };
+            let impairment = impairments.get(&(from, to)).copied().unwrap_or_default();
+            let delay = Delay::Fixed(*round_trip / 2 + impairment.delay);
+            let link = Link { loss: impairment.loss, ..Link::of(delay) };
             self.conditions.network.set_link(self.hosts[from].address, self.hosts[to].address, link);
         }
+        self.conditions.impairments = impairments;
     }
 
     /// The machines and the network as they are now.

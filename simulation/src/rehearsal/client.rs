@@ -8,6 +8,7 @@ use netplumb::tables::{Installed, STABLE_RANGE};
 use node::dns::SILENCE_MAX;
 use rand::seq::SliceRandom as _;
 
+use super::connection::Connection;
 use super::outcome::{Call, Cause};
 use super::plan::{Cache, Downtime, Plan};
 use super::replica::{Container, Replica};
@@ -48,6 +49,8 @@ struct OpenCall {
     began: Duration,
     address: Option<Ipv4Addr>,
     next_attempt: Duration,
+    /// None until a SYN is answered.
+    connection: Option<Connection>,
     /// What it is waiting for.
     obstacle: Option<Cause>,
 }
@@ -94,7 +97,13 @@ impl Client {
         let own = &plan.apps[replica.app];
 
         while self.next_call <= now && now < plan.duration {
-            self.open.push(OpenCall { began: now, address: None, next_attempt: now, obstacle: None });
+            self.open.push(OpenCall {
+                began: now,
+                address: None,
+                next_attempt: now,
+                connection: None,
+                obstacle: None,
+            });
             self.next_call += own.every;
         }
 
@@ -110,7 +119,7 @@ impl Client {
                 began: call.began,
                 took: now - call.began,
                 has_failed,
-                obstacle: call.obstacle,
+                obstacle: call.obstacle.or((now > call.began).then_some(Cause::Delay)),
             });
         }
     }
@@ -145,7 +154,7 @@ impl Client {
         }
 
         match self.attempt(moment, from, call) {
-            Ok(()) => Some(false),
+            Ok(is_answered) => is_answered.then_some(false),
             Err(Setback::Refusal(cause)) => {
                 call.obstacle = Some(cause);
                 Some(true)
@@ -158,21 +167,63 @@ impl Client {
         }
     }
 
-    fn attempt(&mut self, moment: &Moment<'_>, from: &Container, call: &mut OpenCall) -> Result<(), Setback> {
+    /// Sends what is due, and returns whether the response has arrived.
+    fn attempt(
+        &mut self,
+        moment: &Moment<'_>,
+        from: &Container,
+        call: &mut OpenCall,
+    ) -> Result<bool, Setback> {
+        let has_waited = call.connection.is_some();
+        let connection = match call.connection.take() {
+            Some(connection) => connection,
+            None => self.dial(moment, from, call)?,
+        };
+        let connection = call.connection.insert(connection);
+        call.next_attempt = moment.now;
+
+        while connection.due <= moment.now {
+            if connection.has_sent_all() {
+                return Ok(true);
+            }
+
+            // The path or the server may have gone meanwhile.
+            if has_waited
+                && let Err(setback) = trace(moment, &self.endpoint(moment, from)?, connection.address)
+            {
+                connection.back_off(moment.underlay);
+                return Err(setback);
+            }
+            if !connection.send(moment.underlay) {
+                return Err(Setback::Silence(Cause::Loss));
+            }
+        }
+        Ok(false)
+    }
+
+    fn dial(
+        &mut self,
+        moment: &Moment<'_>,
+        from: &Container,
+        call: &mut OpenCall,
+    ) -> Result<Connection, Setback> {
         let address = match call.address {
             Some(address) => address,
             None => *call.address.insert(self.resolve(moment, from)?),
         };
         call.next_attempt = moment.now + SYN_RETRY;
 
-        let endpoint =
-            moment.underlay.endpoint(moment.replicas[self.replica].host, from.entry.member.as_str());
-        let endpoint = endpoint.ok_or(Setback::Refusal(Cause::NoTunnel))?;
+        let endpoint = self.endpoint(moment, from)?;
         if STABLE_RANGE.contains(&address) {
             self.connect_balanced(moment, &endpoint, address)
         } else {
             self.connect(moment, &endpoint, address)
         }
+    }
+
+    fn endpoint(&self, moment: &Moment<'_>, from: &Container) -> Result<Endpoint, Setback> {
+        let host = moment.replicas[self.replica].host;
+        moment.underlay.endpoint(host, from.entry.member.as_str()).ok_or(Setback::Refusal(Cause::NoTunnel))
     }
 
     /// A query waits in its socket until the agent or the engine reads it.
@@ -209,7 +260,7 @@ impl Client {
         moment: &Moment<'_>,
         from: &Endpoint,
         stable: Ipv4Addr,
-    ) -> Result<(), Setback> {
+    ) -> Result<Connection, Setback> {
         let Some(Installed::Known(balancer)) =
             from.container().and_then(|container| container.balancer.as_ref())
         else {
@@ -235,17 +286,22 @@ impl Client {
         Err(setback)
     }
 
-    fn connect(&self, moment: &Moment<'_>, from: &Endpoint, address: Ipv4Addr) -> Result<(), Setback> {
-        let to = moment.underlay.exchange(from, address).map_err(|drop| match drop {
-            PacketDrop::Cut => Setback::Silence(Cause::Cut),
-            PacketDrop::LinkDown => Setback::Silence(Cause::LinkDown),
-            PacketDrop::NoReceiver => Setback::Silence(absence(moment, address)),
-            PacketDrop::NoPeer => Setback::Refusal(absence(moment, address)),
-        })?;
+    fn connect(
+        &self,
+        moment: &Moment<'_>,
+        from: &Endpoint,
+        address: Ipv4Addr,
+    ) -> Result<Connection, Setback> {
+        let to = trace(moment, from, address)?;
         if moment.underlay.loses_exchange(from.host, to.host) {
             return Err(Setback::Silence(Cause::Loss));
         }
 
+        self.check_server(moment, &to)?;
+        Ok(Connection::new(moment.underlay, from.host, to.host, address, moment.now))
+    }
+
+    fn check_server(&self, moment: &Moment<'_>, to: &Endpoint) -> Result<(), Setback> {
         for replica in moment.replicas.iter().filter(|replica| replica.host == to.host) {
             let Some(server) = replica.container().filter(|of| of.entry.member.as_str() == to.member) else {
                 continue;
@@ -259,6 +315,16 @@ impl Client {
         }
         Err(Setback::Refusal(Cause::NotListening))
     }
+}
+
+/// The container that answers at an address, unless chance loses a packet.
+fn trace(moment: &Moment<'_>, from: &Endpoint, address: Ipv4Addr) -> Result<Endpoint, Setback> {
+    moment.underlay.exchange(from, address).map_err(|drop| match drop {
+        PacketDrop::Cut => Setback::Silence(Cause::Cut),
+        PacketDrop::LinkDown => Setback::Silence(Cause::LinkDown),
+        PacketDrop::NoReceiver => Setback::Silence(absence(moment, address)),
+        PacketDrop::NoPeer => Setback::Refusal(absence(moment, address)),
+    })
 }
 
 /// Why nobody answers at an address.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 use super::plan::{Action, Downtime, Plan};
+use crate::cluster::underlay::{Impairment, Impairments};
 use crate::cluster::{Cluster, HostState, machines};
 
 /// The faults that are in force.
@@ -89,10 +90,16 @@ impl Faults {
 
 fn set_network(cluster: &mut Cluster, plan: &Plan, now: Duration) {
     cluster.conditions.reconnect();
-    let mut loss: f64 = 0.0;
+    let mut impairments = Impairments::new();
     for event in plan.active(now) {
         match &event.action {
-            Action::Lose { share } => loss = loss.max(*share),
+            Action::Impair { peers, impairment } => {
+                for &a in &event.hosts {
+                    for &b in peers.iter().filter(|b| **b != a) {
+                        impair(&mut impairments, a, b, *impairment);
+                    }
+                }
+            }
             Action::Cut { from } => {
                 for &a in &event.hosts {
                     for &b in from.iter().filter(|b| **b != a) {
@@ -104,5 +111,35 @@ fn set_network(cluster: &mut Cluster, plan: &Plan, now: Duration) {
             _ => {}
         }
     }
-    cluster.set_distances(&plan.round_trips, loss);
+
+    impair_relayed(&mut impairments, cluster, plan, now);
+    cluster.set_distances(&plan.round_trips, impairments);
+}
+
+fn impair(impairments: &mut Impairments, a: usize, b: usize, impairment: Impairment) {
+    for pair in [(a, b), (b, a)] {
+        let worst = impairments.entry(pair).or_default();
+        *worst = worst.worst(impairment);
+    }
+}
+
+/// The packets of a host behind NAT also suffer on their way to and from the relay: the first one that works.
+fn impair_relayed(impairments: &mut Impairments, cluster: &Cluster, plan: &Plan, now: Duration) {
+    let direct = impairments.clone();
+    let relays =
+        Vec::from_iter(plan.seeds.iter().copied().filter(|seed| plan.downtime(*seed, now).is_none()));
+    let others = &plan.all_hosts() - &plan.seeds;
+
+    for &a in others.iter().filter(|host| plan.hosts[**host].is_remote) {
+        for &b in others.iter().filter(|b| **b != a) {
+            let relay = relays.iter().copied().find(|relay| {
+                cluster.conditions.is_connected(a, *relay) && cluster.conditions.is_connected(b, *relay)
+            });
+            let Some(relay) = relay else { continue };
+
+            for impairment in [a, b].iter().filter_map(|end| direct.get(&(*end, relay))) {
+                impair(impairments, a, b, *impairment);
+            }
+        }
+    }
 }

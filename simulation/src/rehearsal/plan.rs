@@ -6,6 +6,8 @@ use std::time::Duration;
 use gossip::id::HostId;
 use serde::Deserialize;
 
+use crate::cluster::underlay::Impairment;
+
 /// How long an upgrade keeps each agent stopped.
 pub const UPGRADE_TIME: Duration = Duration::from_secs(1);
 
@@ -73,8 +75,10 @@ pub enum Action {
     Cut {
         from: HostSet,
     },
-    Lose {
-        share: f64,
+    /// The packets between the event's hosts and `peers` are lost or late, in both directions.
+    Impair {
+        peers: HostSet,
+        impairment: Impairment,
     },
     Crash {
         app: usize,

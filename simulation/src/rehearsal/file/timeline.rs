@@ -1,15 +1,19 @@
 //! Reads an event of the timeline, such as `cut a from b for 2m`.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::words::Words;
 use super::{DURATION_MAX, SHORTEST};
+use crate::cluster::underlay::Impairment;
 use crate::rehearsal::plan::{Action, Downtime, Event, Plan, UPGRADE_TIME};
 use crate::source::{Mistake, printable};
 
-const VERBS: &str = "power-off, cut, lose, freeze, kill, stop, upgrade, drain, crash, unhealthy or deploy";
+const VERBS: &str =
+    "power-off, cut, lose, delay, freeze, kill, stop, upgrade, drain, crash, unhealthy or deploy";
 /// The default time from one host's upgrade to the next.
 const UPGRADE_EVERY: Duration = Duration::from_secs(10);
+const DELAY_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
 pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake> {
     let text = Vec::from_iter(words.text.split_whitespace()).join(" ");
@@ -27,10 +31,7 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
     let mut event =
         Event { text: printable(&text), at, until, hosts: plan.all_hosts(), action: Action::Drain };
     match verb {
-        "lose" if text.contains(" on ") => {
-            return Err(words.mistake("a loss applies to all hosts", "write `lose 5%`"));
-        }
-        "lose" => event.action = Action::Lose { share: rest.share()? },
+        "lose" | "delay" => read_impairment(plan, verb, rest, &mut event)?,
         "cut" => read_cut(plan, rest, &mut event)?,
         "upgrade" => read_upgrade(plan, rest, &mut event)?,
         "crash" | "unhealthy" | "deploy" => read_app_event(plan, verb, rest, &mut event)?,
@@ -72,6 +73,36 @@ fn read_cut(plan: &Plan, mut words: Words, event: &mut Event) -> Result<(), Mist
         );
     }
     event.action = Action::Cut { from };
+    Ok(())
+}
+
+fn read_impairment(plan: &Plan, verb: &str, mut words: Words, event: &mut Event) -> Result<(), Mistake> {
+    let example = if verb == "lose" { "lose 5%" } else { "delay 200ms" };
+    let hint = format!("write `{example}`, `{example} on a` or `{example} between a and b`");
+    let unclear = words.mistake("it is unclear which packets this concerns", &hint);
+    if words.each().any(|word| ["from", "to"].contains(&word.text.as_str()) && word.hosts(plan).is_err()) {
+        return Err(unclear);
+    }
+
+    let mut peers = plan.all_hosts();
+    if let Some(hosts) = words.take_after("on") {
+        event.hosts = hosts.hosts(plan)?;
+    } else if let Some(mut sides) = words.take_after("between") {
+        peers = sides.take_after("and").ok_or(unclear)?.hosts(plan)?;
+        event.hosts = sides.hosts(plan)?;
+        if (&peers | &event.hosts).len() == 1 {
+            return Err(words.mistake("both sides are the same host", hint));
+        }
+    }
+
+    let amount = match verb {
+        "lose" => words.share().map(|loss| Impairment { loss, ..Impairment::default() }),
+        _ => words.time(DELAY_RANGE).map(|delay| Impairment { delay, ..Impairment::default() }),
+    };
+    if amount.is_err() && words.each().any(|word| word.hosts(plan).is_ok()) {
+        return Err(words.mistake(format!("`{verb}` needs an amount, and `on` before its hosts"), hint));
+    }
+    event.action = Action::Impair { peers, impairment: amount? };
     Ok(())
 }
 
