@@ -9,6 +9,7 @@ pub mod outcome;
 pub mod page;
 pub mod plan;
 mod replica;
+mod scaling;
 pub mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use self::faults::Faults;
 use self::outcome::{Outcome, Periods, SeenFinding, clock};
 use self::plan::{Action, HostSet, Plan};
 use self::replica::Replica;
+use self::scaling::Scaling;
 use crate::cluster::underlay::Impairments;
 use crate::cluster::{Cluster, RegionPlan, Timers};
 use crate::progress::Progress;
@@ -135,6 +137,7 @@ impl Rehearsal<'_> {
         let plan = self.plan;
         let began = Instant::now();
         let mut faults = Faults::default();
+        let mut scaling = Scaling::default();
         let mut underlay = self.cluster.underlay();
         let mut now = Duration::ZERO;
 
@@ -149,6 +152,7 @@ impl Rehearsal<'_> {
             if faults.follow(&mut self.cluster, plan, now).await? {
                 underlay = self.cluster.underlay();
             }
+            scaling.follow(&mut self.cluster, plan, &mut self.replicas, now)?;
             self.advance_deploys(now)?;
             self.follow_replicas(Some(now))?;
 
@@ -267,6 +271,24 @@ impl Rehearsal<'_> {
                 ));
             }
         }
+        self.count_serving();
         self.outcome
+    }
+
+    fn count_serving(&mut self) {
+        let plan = self.plan;
+        for (index, app) in plan.apps.iter().enumerate() {
+            let serving =
+                self.replicas.iter().filter(|replica| replica.app == index && replica.is_serving()).count();
+            self.outcome.serving.push(serving);
+
+            let wanted = plan.replicas(index, plan.duration - TICK);
+            let is_scaled = plan.events.iter().any(|event| event.action.replicas_of(index).is_some());
+            if is_scaled && serving < wanted {
+                self.outcome
+                    .notes
+                    .push(format!("only {serving} of {wanted} replicas of {} served at the end", app.name));
+            }
+        }
     }
 }

@@ -19,10 +19,7 @@ pub struct Deploy {
 
 enum Stage {
     Next,
-    Starting {
-        new: usize,
-    },
-    /// The channel closes when the drain returns, or its agent ends.
+    Starting { new: usize },
     Draining(oneshot::Receiver<()>),
 }
 
@@ -45,13 +42,16 @@ impl Deploy {
     ) -> anyhow::Result<()> {
         let Some(&old) = self.old.front() else { return Ok(()) };
         match &mut self.stage {
+            // The app has been scaled down meanwhile.
+            Stage::Next if replicas[old].is_leaving => drop(self.old.pop_front()),
             Stage::Next => {
+                replicas[old].is_leaving = true;
                 let host = self.host_after(replicas[old].host, plan, replicas);
                 self.stage = Stage::Starting { new: replicas.len() };
                 replicas.push(Replica::new(plan, self.app, host, replicas.len()));
             }
             Stage::Starting { new } => {
-                if replicas[*new].is_serving() {
+                if replicas[*new].is_serving() || replicas[*new].is_leaving {
                     self.stage = Stage::Draining(drain(cluster, &replicas[old])?);
                 }
             }
@@ -75,7 +75,8 @@ impl Deploy {
     }
 }
 
-fn drain(cluster: &mut Cluster, replica: &Replica) -> anyhow::Result<oneshot::Receiver<()>> {
+/// The channel closes when the drain returns, or its agent ends.
+pub fn drain(cluster: &mut Cluster, replica: &Replica) -> anyhow::Result<oneshot::Receiver<()>> {
     let (running, drained) = oneshot::channel();
     if let Some(container) = replica.container()
         && let Ok(features) = cluster.features(replica.host)

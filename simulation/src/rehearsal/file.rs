@@ -12,12 +12,14 @@ use serde::Deserialize;
 use toml::{Spanned, Value};
 
 use self::words::Words;
-use super::plan::{App, Bound, Cache, Expectation, HostSet, Plan, PlannedHost};
+use super::plan::{Action, App, Bound, Cache, Event, Expectation, HostSet, Plan, PlannedHost};
 use crate::source::{Mistake, Source, printable};
 
 const HOSTS_MAX: usize = 100;
 const REPLICAS_MAX: usize = 300;
 const EVENTS_MAX: usize = 200;
+/// Of all faults together.
+const REPETITIONS_MAX: u32 = 5000;
 const CALLS_MAX: f64 = 2e6;
 pub const DURATION_MAX: Duration = Duration::from_secs(2 * 3600);
 /// The shortest fault, timeout, and time between two calls.
@@ -227,6 +229,7 @@ fn app(plan: &Plan, name: &Spanned<String>, table: &AppTable) -> Result<App, Mis
     Ok(App {
         name: name.get_ref().clone(),
         hosts,
+        allowed,
         has_stable_address: table.stable_address,
         startup: time_or(table.startup.as_ref(), Duration::ZERO)?,
         calls: BTreeSet::new(),
@@ -243,7 +246,8 @@ fn add_calls(plan: &mut Plan, apps: &Named<AppTable>) -> Result<(), Mistake> {
         plan.apps[index].calls = words.each().map(|name| name.app(plan)).collect::<Result<_, _>>()?;
 
         let app = &plan.apps[index];
-        total += (app.hosts.len() * app.calls.len()) as f64 * plan.duration.div_duration_f64(app.every);
+        total +=
+            (plan.peak_replicas(index) * app.calls.len()) as f64 * plan.duration.div_duration_f64(app.every);
         if total > CALLS_MAX {
             let what = format!("a rehearsal has at most {CALLS_MAX} calls");
             return Err(words.mistake(what, r#"call less often, with every = "5s", or shorten the timeline"#));
@@ -291,21 +295,45 @@ fn add_timeline(plan: &mut Plan, file: &RehearsalFile) -> Result<(), Mistake> {
     for (at, texts) in entries {
         for words in texts {
             let event = timeline::event(plan, at, &words)?;
-            let end = event.until.unwrap_or(at + SHORTEST);
+            let end = event.until.unwrap_or(at + SHORTEST) + event.repeat.span();
             let limit = duration.unwrap_or(DURATION_MAX);
             if end > limit {
                 let what = format!("this event does not fit into a rehearsal of {}", format_duration(limit));
                 return Err(words.mistake(what, "move or shorten it, or raise `duration` to at most 2h"));
             }
-            if plan.events.len() == EVENTS_MAX {
-                return Err(
-                    words.mistake(format!("a rehearsal has at most {EVENTS_MAX} events"), "split the file")
-                );
-            }
 
-            plan.duration = plan.duration.max(event.until.unwrap_or(at) + MINUTE).min(limit);
-            plan.events.push(event);
+            let last = event.until.unwrap_or(at) + event.repeat.span();
+            plan.duration = plan.duration.max(last + MINUTE).min(limit);
+            add_event(plan, event, &words)?;
         }
+    }
+    plan.events.sort_by_key(|event| event.at);
+    Ok(())
+}
+
+fn add_event(plan: &mut Plan, event: Event, words: &Words) -> Result<(), Mistake> {
+    // These have a course of their own each time, while a fault is only on or off.
+    if matches!(event.action, Action::Deploy { .. } | Action::Scale { .. } | Action::Upgrade { .. }) {
+        plan.events.extend(event.occurrences());
+    } else {
+        plan.events.push(event);
+    }
+
+    if plan.events.len() > EVENTS_MAX {
+        let hint = "split the file; each repetition of `deploy`, `scale` or `upgrade` counts";
+        return Err(words.mistake(format!("a rehearsal has at most {EVENTS_MAX} events"), hint));
+    }
+
+    let repetitions = plan.events.iter().map(|event| event.repeat.times).filter(|times| *times > 1);
+    if repetitions.sum::<u32>() > REPETITIONS_MAX {
+        let what = format!("a rehearsal has at most {REPETITIONS_MAX} repetitions in all");
+        return Err(words.mistake(what, "split the file"));
+    }
+
+    let replicas = (0..plan.apps.len()).map(|app| plan.peak_replicas(app));
+    if replicas.fold(0, usize::saturating_add) > REPLICAS_MAX {
+        let what = format!("a rehearsal has at most {REPLICAS_MAX} replicas in all");
+        return Err(words.mistake(what, "each app counts with its largest number"));
     }
     Ok(())
 }

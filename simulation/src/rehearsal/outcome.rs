@@ -25,6 +25,8 @@ pub struct Outcome {
     pub vacancies: BTreeMap<usize, Periods>,
     /// When each deploy ended, by the index of its event.
     pub deployed: BTreeMap<usize, Duration>,
+    /// How many replicas of each app served at the end.
+    pub serving: Vec<usize>,
     /// What the calls do not show.
     pub notes: Vec<String>,
 }

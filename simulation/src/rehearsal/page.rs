@@ -53,8 +53,9 @@ fn timeline(plan: &Plan, outcome: &Outcome) -> Lanes {
     let mut lanes = Lanes::new(plan.duration);
     lanes.heading(if plan.events.is_empty() { "No events" } else { "Events" });
     for (index, event) in plan.events.iter().enumerate() {
-        let end = event.until.or(outcome.deployed.get(&index).copied()).unwrap_or(plan.duration);
-        lanes.row(&event.text, false, [full_bar(event.at..end, "ours")]);
+        let end = outcome.deployed.get(&index).copied().unwrap_or(plan.duration);
+        let bars = event.occurrences().map(|once| full_bar(once.at..once.until.unwrap_or(end), "ours"));
+        lanes.row(&event.text, false, bars);
     }
     for (app, periods) in &outcome.vacancies {
         let label = format!("no replica of {} serves", plan.apps[*app].name);

@@ -37,6 +37,8 @@ pub struct App {
     pub name: String,
     /// The host of each replica at the start.
     pub hosts: Vec<usize>,
+    /// Where further replicas may run.
+    pub allowed: HostSet,
     pub has_stable_address: bool,
     /// How long a new container takes to listen.
     pub startup: Duration,
@@ -56,16 +58,25 @@ pub enum Cache {
     Forever,
 }
 
+#[derive(Clone)]
 pub struct Event {
     pub text: String,
     pub at: Duration,
-    /// None if it lasts to the end.
+    /// When it ends for the first time. None if it lasts to the end.
     pub until: Option<Duration>,
+    pub repeat: Repeat,
     pub hosts: HostSet,
     pub action: Action,
 }
 
-#[derive(PartialEq)]
+#[derive(Clone, Copy)]
+pub struct Repeat {
+    /// The time from one start to the next.
+    pub every: Duration,
+    pub times: u32,
+}
+
+#[derive(Clone, PartialEq)]
 pub enum Action {
     Down(Downtime),
     Upgrade {
@@ -89,6 +100,10 @@ pub enum Action {
     /// Replicas outside of the event's hosts move there.
     Deploy {
         app: usize,
+    },
+    Scale {
+        app: usize,
+        replicas: usize,
     },
 }
 
@@ -116,6 +131,43 @@ pub enum Bound {
     Outage(Duration),
 }
 
+impl Action {
+    /// The number to which it scales this app.
+    pub fn replicas_of(&self, scaled: usize) -> Option<usize> {
+        match *self {
+            Action::Scale { app, replicas } if app == scaled => Some(replicas),
+            _ => None,
+        }
+    }
+}
+
+impl Repeat {
+    pub const ONCE: Repeat = Repeat { every: Duration::ZERO, times: 1 };
+
+    /// The time from the first start to the last.
+    pub fn span(self) -> Duration {
+        self.every * (self.times - 1)
+    }
+}
+
+impl Event {
+    /// Each of its repetitions as an event of its own.
+    pub fn occurrences(&self) -> impl Iterator<Item = Event> {
+        (0..self.repeat.times).map(|round| {
+            let later = self.repeat.every * round;
+            let until = self.until.map(|until| until + later);
+            Event { at: self.at + later, until, repeat: Repeat::ONCE, ..self.clone() }
+        })
+    }
+
+    fn is_active(&self, now: Duration) -> bool {
+        let Some(age) = now.checked_sub(self.at) else { return false };
+        let Some(until) = self.until else { return true };
+        let round = age.as_nanos().checked_div(self.repeat.every.as_nanos()).unwrap_or(0) as u32;
+        round < self.repeat.times && now < until + self.repeat.every * round
+    }
+}
+
 impl Plan {
     pub fn all_hosts(&self) -> HostSet {
         (0..self.hosts.len()).collect()
@@ -123,12 +175,24 @@ impl Plan {
 
     /// The events that are in force at this time.
     pub fn active(&self, now: Duration) -> impl Iterator<Item = &Event> {
-        self.events.iter().filter(move |event| event.at <= now && event.until.is_none_or(|until| now < until))
+        self.events.iter().filter(move |event| event.is_active(now))
     }
 
     /// Whether this action is in force on a host.
     pub fn applies(&self, action: &Action, host: usize, now: Duration) -> bool {
         self.active(now).any(|event| event.action == *action && event.hosts.contains(&host))
+    }
+
+    /// How many replicas an app should have. Of several `scale` events, the latest counts.
+    pub fn replicas(&self, app: usize, now: Duration) -> usize {
+        let latest = self.active(now).filter_map(|event| event.action.replicas_of(app)).last();
+        latest.unwrap_or(self.apps[app].hosts.len())
+    }
+
+    /// The most replicas that an app is ever told to have.
+    pub fn peak_replicas(&self, app: usize) -> usize {
+        let scaled = self.events.iter().filter_map(|event| event.action.replicas_of(app));
+        scaled.fold(self.apps[app].hosts.len(), usize::max)
     }
 
     pub fn downtime(&self, host: usize, now: Duration) -> Option<Downtime> {

@@ -23,7 +23,9 @@ const RETRY: Duration = Duration::from_secs(5);
 pub struct Replica {
     pub app: usize,
     pub host: usize,
-    /// Whether a deploy has replaced it.
+    /// Whether it no longer counts among its app's replicas, because it is being replaced or scaled away.
+    pub is_leaving: bool,
+    /// Whether it has left.
     pub is_retired: bool,
     /// Why its last failed attach has failed.
     pub attach_error: Option<Error>,
@@ -54,6 +56,7 @@ impl Replica {
         Replica {
             app,
             host,
+            is_leaving: false,
             is_retired: false,
             attach_error: None,
             addresses: Vec::new(),

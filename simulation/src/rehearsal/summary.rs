@@ -89,8 +89,10 @@ pub fn json(plan: &Plan, outcome: &Outcome) -> Value {
         .verdicts(plan)
         .into_iter()
         .map(|verdict| json!({ "met": verdict.is_met, "text": verdict.text }));
+    let serving = BTreeMap::from_iter(plan.apps.iter().map(|app| &app.name).zip(&outcome.serving));
     json!({
         "apps": apps,
+        "serving_at_end": serving,
         "findings": Vec::from_iter(outcome.findings.keys()),
         "notes": outcome.notes,
         "expectations": Vec::from_iter(verdicts),

@@ -3,14 +3,16 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use humantime::format_duration;
+
 use super::words::Words;
-use super::{DURATION_MAX, SHORTEST};
+use super::{DURATION_MAX, REPETITIONS_MAX, SHORTEST};
 use crate::cluster::underlay::Impairment;
-use crate::rehearsal::plan::{Action, Downtime, Event, Plan, UPGRADE_TIME};
+use crate::rehearsal::plan::{Action, Downtime, Event, Plan, Repeat, UPGRADE_TIME};
 use crate::source::{Mistake, printable};
 
 const VERBS: &str =
-    "power-off, cut, lose, delay, freeze, kill, stop, upgrade, drain, crash, unhealthy or deploy";
+    "power-off, cut, lose, delay, freeze, kill, stop, upgrade, drain, crash, unhealthy, deploy or scale";
 /// The default time from one host's upgrade to the next.
 const UPGRADE_EVERY: Duration = Duration::from_secs(10);
 const DELAY_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
@@ -19,6 +21,7 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
     let text = Vec::from_iter(words.text.split_whitespace()).join(" ");
     let (verb, rest) = text.split_once(' ').unwrap_or((&text, ""));
     let mut rest = words.with(rest);
+    let repeat = take_repeat(verb, &mut rest)?;
 
     let mut until = None;
     if let Some(length) = rest.take_after("for") {
@@ -29,11 +32,12 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
     }
 
     let mut event =
-        Event { text: printable(&text), at, until, hosts: plan.all_hosts(), action: Action::Drain };
+        Event { text: printable(&text), at, until, repeat, hosts: plan.all_hosts(), action: Action::Drain };
     match verb {
         "lose" | "delay" => read_impairment(plan, verb, rest, &mut event)?,
         "cut" => read_cut(plan, rest, &mut event)?,
         "upgrade" => read_upgrade(plan, rest, &mut event)?,
+        "scale" => read_scale(plan, &rest, &mut event)?,
         "crash" | "unhealthy" | "deploy" => read_app_event(plan, verb, rest, &mut event)?,
         _ => {
             event.action = match verb {
@@ -52,7 +56,68 @@ pub fn event(plan: &Plan, at: Duration, words: &Words) -> Result<Event, Mistake>
             event.hosts = rest.hosts(plan)?;
         }
     }
+
+    check_repeat(&event, words)?;
     Ok(event)
+}
+
+/// Removes an end such as `every 5s, 12 times`.
+fn take_repeat(verb: &str, words: &mut Words) -> Result<Repeat, Mistake> {
+    let text = words.text.clone();
+    let parts = Vec::from_iter(text.split([' ', ',']).filter(|part| !part.is_empty()));
+    let hint = "end it like `cut a for 3s every 5s, 12 times`";
+
+    let Some(every) = parts.iter().rposition(|part| *part == "every") else {
+        // Without `for`, these could be the names of zones.
+        if parts.contains(&"for") && parts.ends_with(&["times"]) {
+            return Err(words.mistake("this does not say how often it repeats", hint));
+        }
+        return Ok(Repeat::ONCE);
+    };
+    let [period @ .., times, "times"] = &parts[every + 1..] else {
+        // An upgrade has an `every` of its own.
+        if verb == "upgrade" {
+            return Ok(Repeat::ONCE);
+        }
+        return Err(words.mistake("this does not say how many times it happens", hint));
+    };
+
+    let Some(times) = times.parse().ok().filter(|times| (1..=REPETITIONS_MAX).contains(times)) else {
+        let hint = format!("use 1 to {REPETITIONS_MAX}");
+        return Err(words.mistake(format!("an event cannot happen {times} times"), hint));
+    };
+    words.text = parts[..every].join(" ");
+    Ok(Repeat { every: words.with(&period.join(" ")).time(SHORTEST..=DURATION_MAX)?, times })
+}
+
+fn check_repeat(event: &Event, words: &Words) -> Result<(), Mistake> {
+    if event.repeat.times == 1 || matches!(event.action, Action::Deploy { .. }) {
+        return Ok(());
+    }
+
+    let Some(until) = event.until else {
+        return Err(words.mistake("this never ends, so it cannot repeat", "add `for 3s` before `every`"));
+    };
+    let shortest = until - event.at + SHORTEST;
+    if event.repeat.every < shortest {
+        let hint = format!("repeat it every {} or less often", format_duration(shortest));
+        return Err(words.mistake("this repeats without a pause", hint));
+    }
+    Ok(())
+}
+
+fn read_scale(plan: &Plan, words: &Words, event: &mut Event) -> Result<(), Mistake> {
+    let parts = Vec::from_iter(words.text.split(' '));
+    let [app, "to", replicas] = parts[..] else {
+        let hint = "write `scale web to 5`; the app's `on` says where its replicas run";
+        return Err(words.mistake("`scale` needs an app and a number, and no more", hint));
+    };
+    let Ok(replicas) = replicas.parse() else {
+        return Err(words.mistake(format!("{replicas:?} is not a number of replicas"), "use 0 or more"));
+    };
+
+    event.action = Action::Scale { app: words.with(app).app(plan)?, replicas };
+    Ok(())
 }
 
 fn read_cut(plan: &Plan, mut words: Words, event: &mut Event) -> Result<(), Mistake> {
@@ -136,7 +201,8 @@ fn read_app_event(plan: &Plan, verb: &str, mut words: Words, event: &mut Event) 
     };
 
     let replicas = &plan.apps[app].hosts;
-    let may_move = plan.events.iter().chain([&*event]).any(|event| event.action == Action::Deploy { app });
+    let may_move = plan.events.iter().chain([&*event]).any(|event| event.action == Action::Deploy { app })
+        || plan.peak_replicas(app) > replicas.len();
     if !may_move && !replicas.iter().any(|host| event.hosts.contains(host)) {
         let hosts = Vec::from_iter(replicas.iter().map(|host| plan.hosts[*host].id.as_str())).join(", ");
         return Err(
