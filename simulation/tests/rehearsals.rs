@@ -68,6 +68,12 @@ fn rehearse(timeline: &str) -> Value {
     result_of(&format!("{REGION}{timeline}"))
 }
 
+/// The share of the calls to an app that failed or were slow.
+fn suffering(result: &Value, app: &str) -> f64 {
+    let tally = &result["apps"][app];
+    (tally["failed"].as_f64().unwrap() + tally["slow"].as_f64().unwrap()) / tally["calls"].as_f64().unwrap()
+}
+
 fn last_failure_s(result: &Value, app: &str) -> f64 {
     result["apps"][app]["outages"].as_array().unwrap().last().unwrap()["to_s"].as_f64().unwrap()
 }
@@ -84,11 +90,21 @@ fn the_outage_of_a_zone_meets_its_expectations() {
     run("", &["zone-outage"]).ends(0, &["30 hosts", "on the other side of a cut", "host-dead"]);
 }
 
-#[test]
-fn the_file_in_the_guide_meets_its_expectations() {
+fn block_of_the_guide(language: &str) -> &'static str {
     let guide = include_str!("../../docs/guides/rehearse.md");
-    let (_, rest) = guide.split_once("```toml\n").unwrap();
-    run(rest.split_once("```").unwrap().0, &["my.toml"]).ends(0, &["\nmet: "]);
+    let (_, rest) = guide.split_once(&format!("```{language}\n")).unwrap();
+    rest.split_once("```").unwrap().0
+}
+
+#[test]
+fn the_file_in_the_guide_prints_what_the_guide_says() {
+    let run = run(block_of_the_guide("toml"), &["my.toml", "--report", "shop.report.html"]);
+    run.ends(0, &["\nmet: "]);
+    assert!(
+        run.out == block_of_the_guide("text"),
+        "docs/guides/rehearse.md should show this result:\n{}",
+        run.out
+    );
 }
 
 #[test]
@@ -109,6 +125,9 @@ fn each_fault_has_its_cause() {
         ["power-off b", "host-off"],
         ["cut b", "cut"],
         ["lose 100%", "loss"],
+        ["lose 100% on b", "loss"],
+        ["delay 1s on b", "delay"],
+        ["scale db to 0", "no-name"],
         ["drain b", "no-name"],
         ["crash db", "no-name"],
         ["unhealthy db", "unhealthy"],
@@ -119,6 +138,112 @@ fn each_fault_has_its_cause() {
         // chaos-mesh#2434: a fault stayed after its end.
         assert!(last_failure_s(&result, "db") < 30.0, "{fault}: {result}");
     }
+}
+
+#[test]
+fn loss_and_delay_hit_only_the_packets_that_they_name() {
+    let region = REGION.replace(r#"on = "a-2 b", replicas = 2"#, r#"on = "a-2""#);
+    for fault in ["lose 30%", "delay 200ms"] {
+        for [place, hit] in [
+            ["", "api db"],
+            ["on a", "api db"],
+            ["on b-1", "db"],
+            ["between b and a", "db"],
+            ["between a-1 and a-2", "api"],
+            ["between a-2 and b", ""],
+        ] {
+            let result = result_of(&format!("duration = '15s'\n{region}0s = '{fault} {place}'"));
+            for app in ["api", "db"] {
+                assert_eq!(suffering(&result, app) > 0.0, hit.contains(app), "{fault} {place}: {result}");
+            }
+        }
+    }
+}
+
+#[test]
+fn loss_and_delay_reach_the_agents_too() {
+    let findings = rehearse("1s = 'lose 100% on b for 20s'")["findings"].to_string();
+    assert!(findings.contains("host-dead"), "{findings}");
+
+    // Gossip goes around one pair, but its probes do not.
+    let findings = rehearse("1s = 'lose 100% between a-1 and b for 20s'")["findings"].to_string();
+    assert!(findings.contains("host-blocked") && !findings.contains("host-dead"), "{findings}");
+
+    let findings = rehearse("1s = 'delay 10s on b for 20s'")["findings"].to_string();
+    assert!(findings.contains("host-dead"), "{findings}");
+}
+
+#[test]
+fn the_line_of_a_relay_matters_behind_nat() {
+    let region = format!("seeds = 'a-2'\nduration = '15s'\n{REGION}0s = 'delay 200ms on a-2'");
+    assert_eq!(suffering(&result_of(&region), "db"), 0.0);
+    assert_eq!(suffering(&result_of(&region.replace("hosts = 1", "hosts = 1, nat = true")), "db"), 1.0);
+}
+
+/// With real agents, about 24 of 80 calls to the bad host suffered at 10 %, and 80 of 120 at 30 %.
+#[test]
+fn calls_suffer_from_loss_as_real_ones_do() {
+    let region = REGION.replace(r#"cache = "none""#, r#"cache = "forever", every = "100ms""#);
+    for [percent, real] in [[10.0, 24.0 / 80.0], [30.0, 80.0 / 120.0]] {
+        let result = result_of(&format!("{region}0s = 'lose {percent}% on b'"));
+        assert!((suffering(&result, "db") / real - 1.0).abs() < 0.2, "{percent} %: {result}");
+    }
+}
+
+#[test]
+fn a_fault_repeats_as_often_as_it_says() {
+    let file = format!("{REGION}5s = 'unhealthy db for 2s every 10s, 3 times'");
+    let result = result_of(&file);
+    let outages = result["apps"]["db"]["outages"].as_array().unwrap();
+    let starts = Vec::from_iter(outages.iter().map(|outage| outage["from_s"].as_f64().unwrap().floor()));
+    assert_eq!(starts, [5.0, 15.0, 25.0]);
+    assert_eq!(result["apps"]["db"]["failed"], 12);
+
+    let run = run(file, &["my.toml"]);
+    run.ends(0, &["for 1:27"]);
+    assert!(run.file("my.report.html").contains(r#"var(--ours)" title="0:25–0:27""#));
+}
+
+#[test]
+fn deploys_upgrades_and_scaling_repeat_too() {
+    let result = rehearse(
+        "1s = ['scale db to 0 for 5s every 20s, 2 times', 'deploy api every 10s, 2 times']\n\
+         10s = 'upgrade a every 2s every 20s, 2 times'",
+    );
+    assert_eq!(result["apps"]["db"]["outages"].as_array().unwrap().len(), 2, "{result}");
+    assert_eq!(result["serving_at_end"], json!({ "api": 2, "db": 1, "web": 1 }));
+    assert!(!result["notes"].to_string().contains("not finished"), "{result}");
+}
+
+#[test]
+fn scaling_adds_and_removes_servers_and_callers() {
+    let result = rehearse("5s = 'scale api to 5'\n20s = 'scale api to 1'");
+    assert!(result["serving_at_end"]["api"] == 1 && result["apps"]["api"]["failed"] == 0, "{result}");
+
+    // One caller makes 120 calls in a minute.
+    let result = result_of(&format!("duration = '1m'\n{REGION}0s = 'scale web to 3'"));
+    assert!((330..=360).contains(&result["apps"]["db"]["calls"].as_u64().unwrap()), "{result}");
+}
+
+#[test]
+fn scaling_overlaps_with_a_deploy_and_avoids_dead_hosts() {
+    let region = REGION.replace("replicas = 2", "replicas = 2, startup = '3s'");
+    for replicas in [0, 1, 4] {
+        let result = result_of(&format!("{region}1s = 'deploy api'\n2s = 'scale api to {replicas}'"));
+        assert_eq!(result["serving_at_end"]["api"], replicas, "{result}");
+        assert!(!result["notes"].to_string().contains("not finished"), "{result}");
+    }
+
+    let result = rehearse("1s = 'power-off b'\n20s = 'scale api to 4'");
+    assert!(result["notes"].to_string().contains("only 3 of 4 replicas of api"), "{result}");
+}
+
+#[test]
+fn the_words_of_events_can_be_names() {
+    let region = "[zones]\ntimes = { hosts = 1 }\nbetween = { hosts = 1 }\n\
+                  [apps]\nto = { calls = ['to'] }\n[timeline]\n";
+    let events = "1s = ['scale to to 2', 'lose 1% on between']\n15s = 'cut between from times'";
+    assert_eq!(result_of(&format!("duration = '20s'\n{region}{events}"))["serving_at_end"]["to"], 2);
 }
 
 #[test]
@@ -228,6 +353,30 @@ fn a_mistake_in_the_timeline_gets_its_line_and_a_hint() {
         ["2h = 'cut a for 1m'", "does not fit"],
         ["5s = cut a", "quotes"],
         ["5s = 'lose 0.1'", "5%"],
+        ["5s = 'lose 5% b'", "`lose 5% on a`"],
+        ["5s = 'lose 5% on c'", "no zone or host"],
+        ["5s = 'lose 5% from a to b'", "`lose 5% between a and b`"],
+        ["5s = 'lose 5% between a b'", "`lose 5% between a and b`"],
+        ["5s = 'lose 5% between b and b-1'", "the same host"],
+        ["5s = 'delay b'", "`delay 200ms on a`"],
+        ["5s = 'delay 1m on b'", "1ms to 10s"],
+        ["5s = 'cut b for 3s every 5s'", "how many times"],
+        ["5s = 'cut b for 3s, 9 times'", "how often"],
+        ["5s = 'cut b every 5s, 9 times'", "never ends"],
+        ["5s = 'cut b for 5s every 5s, 9 times'", "without a pause"],
+        ["5s = 'cut b for 3s every 5s, 0 times'", "1 to 5000"],
+        ["5s = 'cut b for 3s every 5s, 99999999999999999999 times'", "1 to 5000"],
+        ["5s = 'cut b for 3s every 1h, 5000 times'", "does not fit"],
+        [
+            "5s = ['cut b for 1s every 2s, 3000 times', 'kill b for 1s every 2s, 3000 times']",
+            "5000 repetitions",
+        ],
+        ["5s = 'deploy api every 1s, 201 times'", "200 events"],
+        ["5s = 'scale api 3'", "`scale web to 5`"],
+        ["5s = 'scale api to 3 on b'", "the app's `on`"],
+        ["5s = 'scale api to -1'", "0 or more"],
+        ["5s = 'scale api to 299'", "300 replicas"],
+        ["5s = 'scale api to 18446744073709551615'", "300 replicas"],
         ["5s = 'deploy shop'", "api, db, web"],
         ["5s = 'kill db'", "`crash db`"],
         ["5s = 'crash a-1'", "is for apps"],
