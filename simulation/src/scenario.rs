@@ -60,6 +60,7 @@ macro_rules! computed {
 
 const REHEARSALS: &[BuiltInFile] = files!["scenarios":
     "zone-outage" "split-zones" "rolling-upgrade" "frozen-agent" "dead-relay" "power-cut"
+    "brown-out" "flapping-link"
 ];
 
 const SCRIPTS: &[BuiltInFile] = files!["scripts":

@@ -86,6 +86,13 @@ fn the_smaller_built_in_rehearsals_meet_their_expectations() {
 }
 
 #[test]
+fn calls_avoid_a_bad_line_in_the_built_in_rehearsals() {
+    for name in ["brown-out", "flapping-link"] {
+        run("", &[name]).ends(0, &["\nmet: ", "warren status: line-bad"]);
+    }
+}
+
+#[test]
 fn the_outage_of_a_zone_meets_its_expectations() {
     run("", &["zone-outage"]).ends(0, &["30 hosts", "on the other side of a cut", "host-dead"]);
 }
