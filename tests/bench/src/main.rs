@@ -126,9 +126,15 @@ fn main() -> ExitCode {
         eprintln!("`{name}` is not a benchmark; choose from {}", BENCHES.join(", "));
         return ExitCode::from(2);
     }
-    let parts =
-        [&datapath::PARTS[..], &datapath::paths::PARTS, &faults::PARTS, &growth::PARTS, &platform::PARTS]
-            .concat();
+    let parts = [
+        &datapath::PARTS[..],
+        &datapath::paths::PARTS,
+        &faults::PARTS,
+        &faults::rehearsed::PARTS,
+        &growth::PARTS,
+        &platform::PARTS,
+    ]
+    .concat();
     if let Some(part) = env::var("PART").ok().filter(|part| !parts.contains(&part.as_str())) {
         eprintln!("`{part}` is not a part of a benchmark; choose from {}", parts.join(", "));
         return ExitCode::from(2);

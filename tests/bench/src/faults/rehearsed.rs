@@ -11,14 +11,18 @@ use tests::wait::pause;
 use tests::workloads::calls::Call;
 use tests::{Lab, seconds};
 
-use super::SLOW;
+use super::{SLOW, is_wanted};
 use crate::report::{Row, Samples};
 use crate::simulation::start;
 
-/// Single outages differ by up to the 4 s between two probes.
+pub const PARTS: [&str; 2] = ["outages", "bad-lines"];
+
+/// Single outages differ by up to the 4 s between two probes, and by more if chance decides which probe is lost.
 const RUNS: u64 = 11;
-const FAULT_S: u64 = 30;
-const DURATION_S: u64 = 45;
+/// Simulated runs are cheap, and more of them give a steadier median.
+const SEEDS: u64 = 31;
+/// How long the calls go on after a fault.
+const RECOVERY_S: u64 = 15;
 /// The time between two calls to one name.
 const EVERY: Duration = Duration::from_millis(250);
 const NAMES: [&str; 4] = ["db", "web", "stable-db", "stable-web"];
@@ -42,32 +46,120 @@ struct RehearsedFault {
     name: &'static str,
     real: VictimFault,
     event: &'static str,
+    /// How long the event lasts.
+    lasts_s: u64,
 }
 
-const FAULTS: [RehearsedFault; 3] = [
-    RehearsedFault { name: "dead host", real: VictimFault::PulledCable, event: "cut victim" },
-    RehearsedFault { name: "frozen agent", real: VictimFault::FrozenAgent, event: "freeze victim" },
-    RehearsedFault { name: "broken pair", real: VictimFault::BrokenPath, event: "cut victim from near" },
+const OUTAGES: [RehearsedFault; 3] = [
+    RehearsedFault {
+        name: "dead host",
+        real: VictimFault::PulledCable,
+        event: "cut victim for 30s",
+        lasts_s: 30,
+    },
+    RehearsedFault {
+        name: "frozen agent",
+        real: VictimFault::FrozenAgent,
+        event: "freeze victim for 30s",
+        lasts_s: 30,
+    },
+    RehearsedFault {
+        name: "broken pair",
+        real: VictimFault::BrokenPath,
+        event: "cut victim from near for 30s",
+        lasts_s: 30,
+    },
 ];
 
+/// Each lasts well beyond the time in which calls should avoid the victim.
+const BAD_LINES: [RehearsedFault; 3] = [
+    RehearsedFault {
+        name: "30 % loss",
+        real: VictimFault::Loss(30),
+        event: "lose 30% on victim for 45s",
+        lasts_s: 45,
+    },
+    RehearsedFault {
+        name: "10 % loss",
+        real: VictimFault::Loss(10),
+        event: "lose 10% on victim for 90s",
+        lasts_s: 90,
+    },
+    RehearsedFault {
+        name: "flapping link",
+        real: VictimFault::Flapping,
+        event: "cut victim for 3s every 5s, 9 times",
+        lasts_s: 45,
+    },
+];
+
+/// The runs of one fault.
+struct RehearsedRuns {
+    name: &'static str,
+    real: Vec<Vec<Call>>,
+    simulated: Vec<Value>,
+}
+
 pub fn measure() -> io::Result<Vec<Row>> {
-    let mut rows = cost()?;
-    for fault in &FAULTS {
-        let simulated = (1..=RUNS).map(|seed| simulate(fault, seed)).collect::<io::Result<Vec<_>>>()?;
-        let real = run_regions(fault)?;
+    let mut rows = Vec::new();
+    if is_wanted("outages") {
+        rows.extend(cost()?);
+        for fault in &OUTAGES {
+            rows.extend(RehearsedRuns::of(fault)?.compare_outages(2.0));
+        }
+    }
 
-        for name in NAMES {
-            let simulated_s = median_s(simulated.iter().map(|result| simulated_outage(result, name)));
-            let real_s = median_s(real.iter().map(|calls| real_outage(calls, name)));
-            let what = format!("{}, outage of {name}", fault.name);
-            rows.push(Row::figure(format!("{what}: real"), "s", real_s));
-            rows.push(Row::figure(format!("{what}: simulated"), "s", simulated_s));
-
-            let difference = Row::figure(format!("{what}: difference"), "s", (simulated_s - real_s).abs());
-            rows.push(difference.at_most(f64::max(2.0, 0.2 * real_s)));
+    if is_wanted("bad-lines") {
+        for fault in &BAD_LINES {
+            let runs = RehearsedRuns::of(fault)?;
+            rows.extend(runs.compare_outages(5.0));
+            rows.extend(runs.compare_suffering("db"));
         }
     }
     Ok(rows)
+}
+
+impl RehearsedRuns {
+    fn of(fault: &RehearsedFault) -> io::Result<RehearsedRuns> {
+        let simulated = (1..=SEEDS).map(|seed| simulate(fault, seed)).collect::<io::Result<_>>()?;
+        Ok(RehearsedRuns { name: fault.name, simulated, real: run_regions(fault)? })
+    }
+
+    fn compare_outages(&self, tolerance_s: f64) -> Vec<Row> {
+        let mut rows = Vec::new();
+        for name in NAMES {
+            let real = Vec::from_iter(self.real.iter().map(|calls| real_outage(calls, name)));
+            let simulated = self.simulated.iter().map(|result| simulated_outage(result, name));
+            let what = format!("{}, outage of {name}", self.name);
+            eprintln!("{what}, in each real run: {real:.1?}");
+            rows.extend(compare(&what, "s", median_s(real.into_iter()), median_s(simulated), tolerance_s));
+        }
+        rows
+    }
+
+    /// A name with one replica cannot avoid the victim, so this checks the model of the client.
+    fn compare_suffering(&self, name: &str) -> [Row; 3] {
+        let real = self.real.iter().flatten().filter(|call| call.to == name);
+        let real = real.clone().filter(|call| has_suffered(call)).count() as f64 / real.count() as f64;
+        let simulated = self.simulated_sum(name, "failed") / self.simulated_sum(name, "calls");
+
+        let what = format!("{}, calls to {name} that suffered", self.name);
+        compare(&what, "%", 100.0 * real, 100.0 * simulated, 0.0)
+    }
+
+    fn simulated_sum(&self, name: &str, field: &str) -> f64 {
+        self.simulated.iter().filter_map(|result| result["apps"][name][field].as_f64()).sum()
+    }
+}
+
+/// The figures may differ by 20 %, or by the tolerance if that is more.
+fn compare(what: &str, unit: &str, real: f64, simulated: f64, tolerance: f64) -> [Row; 3] {
+    let difference = Row::figure(format!("{what}: difference"), unit, (simulated - real).abs());
+    [
+        Row::figure(format!("{what}: real"), unit, real),
+        Row::figure(format!("{what}: simulated"), unit, simulated),
+        difference.at_most(tolerance.max(0.2 * real)),
+    ]
 }
 
 fn cost() -> io::Result<Vec<Row>> {
@@ -96,7 +188,8 @@ fn median_s(outages: impl Iterator<Item = Duration>) -> f64 {
 
 fn simulate(fault: &RehearsedFault, seed: u64) -> io::Result<Value> {
     let file = tempfile::NamedTempFile::new()?;
-    let text = format!("duration = '{DURATION_S}s'{REGION}[timeline]\n0s = '{} for {FAULT_S}s'", fault.event);
+    let duration_s = fault.lasts_s + RECOVERY_S;
+    let text = format!("duration = '{duration_s}s'{REGION}[timeline]\n0s = '{}'", fault.event);
     std::fs::write(&file, text)?;
 
     let arguments = [&file.path().display().to_string(), "--json", "--seed", &seed.to_string()];
@@ -111,15 +204,19 @@ fn simulated_outage(result: &Value, name: &str) -> Duration {
 }
 
 fn real_outage(calls: &[Call], name: &str) -> Duration {
-    let suffered = calls.iter().filter(|call| call.to == name && (call.server.is_err() || call.took > SLOW));
+    let suffered = calls.iter().filter(|call| call.to == name && has_suffered(call));
     suffered.map(|call| call.at + EVERY).max().unwrap_or_default()
+}
+
+fn has_suffered(call: &Call) -> bool {
+    call.server.is_err() || call.took > SLOW
 }
 
 fn run_regions(fault: &RehearsedFault) -> io::Result<Vec<Vec<Call>>> {
     std::thread::scope(|scope| {
         let mut runs = Vec::new();
         for _ in 0..RUNS {
-            runs.push(scope.spawn(|| run_region(fault.real)));
+            runs.push(scope.spawn(|| run_region(fault)));
             // The start of one region must not slow down that of the next.
             pause(seconds(5));
         }
@@ -127,16 +224,16 @@ fn run_regions(fault: &RehearsedFault) -> io::Result<Vec<Vec<Call>>> {
     })
 }
 
-fn run_region(fault: VictimFault) -> Vec<Call> {
+fn run_region(fault: &RehearsedFault) -> Vec<Call> {
     let lab = Lab::new("rehearsed");
     let region = VictimRegion::start(&lab, |_| ());
     // A fault comes at any moment between two probes.
     pause(Duration::from_millis(rand::random_range(0..4000)));
 
     let caller = region.call();
-    region.inflict(fault);
-    pause(seconds(FAULT_S));
-    region.repair(fault);
-    pause(seconds(DURATION_S - FAULT_S));
+    region.inflict(fault.real);
+    pause(seconds(fault.lasts_s));
+    region.repair(fault.real);
+    pause(seconds(RECOVERY_S));
     caller.stop()
 }
