@@ -18,7 +18,9 @@ use crate::simulation::start;
 pub const PARTS: [&str; 2] = ["outages", "bad-lines"];
 
 /// Single outages differ by up to the 4 s between two probes, and by more if chance decides which probe is lost.
-const RUNS: u64 = 11;
+const RUNS: usize = 11;
+/// With more regions at a time, calls wait for the processor, which the simulation does not model.
+const RUNS_AT_ONCE: usize = 4;
 /// Simulated runs are cheap, and more of them give a steadier median.
 const SEEDS: u64 = 31;
 /// How long the calls go on after a fault.
@@ -213,9 +215,18 @@ fn has_suffered(call: &Call) -> bool {
 }
 
 fn run_regions(fault: &RehearsedFault) -> io::Result<Vec<Vec<Call>>> {
+    let wanted = std::env::var("ROUNDS").map_or(Ok(RUNS), |text| text.parse()).map_err(io::Error::other)?;
+    let mut runs = Vec::new();
+    for done in (0..wanted.max(1)).step_by(RUNS_AT_ONCE) {
+        runs.extend(run_together(fault, (wanted - done).clamp(1, RUNS_AT_ONCE))?);
+    }
+    Ok(runs)
+}
+
+fn run_together(fault: &RehearsedFault, regions: usize) -> io::Result<Vec<Vec<Call>>> {
     std::thread::scope(|scope| {
         let mut runs = Vec::new();
-        for _ in 0..RUNS {
+        for _ in 0..regions {
             runs.push(scope.spawn(|| run_region(fault)));
             // The start of one region must not slow down that of the next.
             pause(seconds(5));
