@@ -15,6 +15,7 @@ mod liveness;
 mod lookups;
 mod members;
 mod packets;
+mod pushes;
 mod quiet_kernels;
 mod removals;
 mod revocations;
@@ -35,6 +36,7 @@ use tokio::runtime::Handle;
 
 pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
+pub use self::pushes::{PUSH_TIME, PushWatch};
 pub use self::quiet_kernels::QuietKernels;
 pub use self::servers::disagree_on_a_start;
 pub use self::settings::settle_settings;

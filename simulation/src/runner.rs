@@ -14,7 +14,7 @@ use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, servers, tables};
-use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, QuietKernels};
+use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, PUSH_TIME, PushWatch, QuietKernels};
 use crate::operation::{NETWORKS_MAX, Operation};
 use crate::progress::Progress;
 use crate::run_log::RunLog;
@@ -38,6 +38,7 @@ pub struct Runner {
     networks: Vec<NetworkId>,
     apps: Vec<AppId>,
     next_full_check: Instant,
+    pushes: PushWatch,
     /// The time of the last fault.
     disturbed_at: Instant,
     /// The deadline for kernel repairs.
@@ -67,6 +68,7 @@ impl Runner {
             networks,
             apps,
             next_full_check: now + CHECK_ALL_INTERVAL,
+            pushes: PushWatch::default(),
             disturbed_at: now,
             repaired_by: None,
             suspended: Vec::new(),
@@ -114,8 +116,18 @@ impl Runner {
     async fn wait(&mut self, time: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         while Instant::now() < end {
-            sleep_until(end.min(Instant::now() + STEP).min(self.next_full_check)).await;
+            self.pass_time(end.min(self.next_full_check).duration_since(Instant::now()).min(STEP)).await?;
             self.check()?;
+        }
+        Ok(())
+    }
+
+    /// Sleeps, and only watches the pushes meanwhile.
+    async fn pass_time(&mut self, time: Duration) -> anyhow::Result<()> {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            sleep_until(end.min(Instant::now() + PUSH_TIME)).await;
+            self.pushes.check(&self.cluster)?;
         }
         Ok(())
     }
@@ -150,7 +162,7 @@ impl Runner {
                     .context(Invariant::OneHolder)?;
             }
             tables::replace_lost_rules(&mut self.cluster)?;
-            sleep(SETTLE_STEP).await;
+            self.pass_time(SETTLE_STEP).await?;
             self.check()?;
         }
         Ok(())
@@ -160,7 +172,7 @@ impl Runner {
     async fn wait_for_new_keys(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + NEW_KEYS_TIME;
         while self.cluster.has_outdated_keys() && Instant::now() < deadline {
-            sleep(SETTLE_STEP).await;
+            self.pass_time(SETTLE_STEP).await?;
             self.check()?;
         }
 
@@ -179,7 +191,7 @@ impl Runner {
         }
 
         let kernels = QuietKernels::watch(&self.cluster);
-        sleep(QUIET_TIME).await;
+        self.pass_time(QUIET_TIME).await?;
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
         kernels.check(&self.cluster).context(Invariant::KernelFollowsView)?;
@@ -197,9 +209,9 @@ impl Runner {
             return Ok(());
         }
         // Retry once: records can change even in a quiet region, for example when a cool-down ends.
-        sleep(QUIET_TIME).await;
+        self.pass_time(QUIET_TIME).await?;
         if invariants::disagree_on_a_start(&self.cluster) {
-            sleep(SETTLE_STEP).await;
+            self.pass_time(SETTLE_STEP).await?;
         }
         self.check_quiet().context("the region did not stay quiet")
     }

@@ -41,6 +41,7 @@ pub enum Invariant {
     LookupsFollowZones = 33,
     CallsKeepPromises = 34,
     SettingsStay = 35,
+    ChangesArePushed = 36,
 }
 
 impl Invariant {
@@ -109,6 +110,7 @@ impl Invariant {
             Invariant::SettingsStay => {
                 "In a quiet region, rules, drains and other settings are as the last calls left them."
             }
+            Invariant::ChangesArePushed => "Without recent faults, a change is in the other views at once.",
             Invariant::LimitsHold => "A limited host changes nothing outside its networks.",
             Invariant::RevokedHostsUnknown => "A revoked host is in no view.",
             Invariant::NoForgedRecords => {

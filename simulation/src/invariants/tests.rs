@@ -132,6 +132,7 @@ planted! {
     SettingsStay {
         a_change_that_is_undone: "not one of",
     }
+    ChangesArePushed { a_change_that_waits_for_gossip: "has not reached", }
 }
 
 const HOSTS: usize = 3;

@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep};
 use super::{REMOTE, attach, check, member, pass, use_tables};
 use crate::cluster::{AttachResult, COOL_DOWN, Cluster, ExpectedMember, HostState, lock, servers};
 use crate::invariants::{check_all, check_cooled_down, check_quiet};
+use crate::operation::Operation;
+use crate::runner::Runner;
 
 fn other_id() -> MemberId {
     "00000000000000aa".parse().unwrap()
@@ -276,4 +278,10 @@ pub async fn a_change_that_is_undone(mut cluster: Cluster) -> anyhow::Result<()>
     cluster.features(1).unwrap().networks.update(network.into(), off).await.unwrap();
     sleep(Duration::from_secs(2)).await;
     check(&mut cluster)
+}
+
+pub async fn a_change_that_waits_for_gossip(cluster: Cluster) -> anyhow::Result<()> {
+    // `NetworkConditions` does not learn of this delay.
+    cluster.conditions.network.set_slow(cluster.hosts[1].address, Some(Duration::from_millis(200)));
+    Runner::new(cluster).run_all([Operation::Detach(0, 0), Operation::Wait(Duration::from_secs(1))]).await
 }
