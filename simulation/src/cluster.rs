@@ -307,6 +307,7 @@ impl Cluster {
         let host = &mut self.hosts[host];
         self.trace.add(format_args!("{} loses its state directory", host.label()));
         host.store.wipe();
+        host.saved_revocations.clear();
         host.state_lost_at = Some(Instant::now());
         host.draining = false;
     }

@@ -55,6 +55,7 @@ pub fn check_step(cluster: &mut Cluster) -> anyhow::Result<()> {
     forgeries::check_views(cluster).context(Invariant::NoForgedRecords)?;
     limits::check(cluster).context(Invariant::LimitsHold)?;
     revocations::check_expelled_host(cluster).context(Invariant::RevokedHostsUnknown)?;
+    revocations::check_saved(cluster).context(Invariant::RevokedHostsUnknown)?;
     liveness::update_hosts(cluster);
     claims::check_new_members(cluster).context(Invariant::NoConflictWithoutFaults)?;
     claims::check_conflicts(cluster).context(Invariant::OneHolder)?;

@@ -1,5 +1,6 @@
 //! A machine with its agent. Kernel, disk and clock are in memory and outlive the agent.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -71,6 +72,10 @@ pub struct Host {
     pub disk_is_full: bool,
     /// Whether the disk has been full since the agent's start.
     pub disk_was_full: bool,
+    /// When the disk last ceased to be full.
+    pub disk_freed_at: Option<Instant>,
+    /// The machines whose revocation its disk must have, and since when.
+    pub saved_revocations: BTreeMap<usize, Instant>,
     /// When the state directory was last lost.
     pub state_lost_at: Option<Instant>,
     /// Whether the journal may be damaged. The next start counts as a loss of the state directory.
@@ -271,6 +276,8 @@ impl Host {
             slow_disk: Vec::new(),
             disk_is_full: false,
             disk_was_full: false,
+            disk_freed_at: None,
+            saved_revocations: BTreeMap::new(),
             state_lost_at: None,
             journal_torn: false,
             draining: false,
@@ -404,6 +411,9 @@ impl Host {
 
     /// Fills the disk, or frees it.
     pub fn set_disk_full(&mut self, is_full: bool) {
+        if self.disk_is_full && !is_full {
+            self.disk_freed_at = Some(Instant::now());
+        }
         self.store.set_full(is_full);
         self.disk_is_full = is_full;
         self.disk_was_full |= is_full;

@@ -89,7 +89,11 @@ planted! {
         a_link_to_the_wrong_host: "no member receives it",
         a_link_without_a_relay: "no member receives it",
     }
-    RevokedHostsUnknown { an_ignored_revocation: "which was revoked", }
+    RevokedHostsUnknown {
+        an_ignored_revocation: "which was revoked",
+        a_revocation_that_is_not_saved: "has forgotten",
+        a_revoked_host_that_stays_during_a_partition: "although it has its revocation",
+    }
     NoForgedRecords {
         a_forged_record: "has published",
         an_honest_host_named_as_a_forger: "names Some",

@@ -189,6 +189,27 @@ pub async fn an_ignored_revocation(mut cluster: Cluster) -> anyhow::Result<()> {
     check(&mut cluster)
 }
 
+pub async fn a_revocation_that_is_not_saved(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.revoke(0, REMOTE).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    check_all(&mut cluster).unwrap();
+
+    cluster.crash(1);
+    cluster.hosts[1].store.set_statements(&Default::default()).unwrap();
+    cluster.start(1).await.unwrap();
+    check_all(&mut cluster)
+}
+
+pub async fn a_revoked_host_that_stays_during_a_partition(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.cut(0, 1);
+    let _outdated = cluster.falsify(0, |_| ()).await;
+    cluster.revoke(0, REMOTE).await.unwrap();
+    check_all(&mut cluster).unwrap();
+
+    sleep(Duration::from_secs(2)).await;
+    check_all(&mut cluster)
+}
+
 pub async fn a_forged_record(mut cluster: Cluster) -> anyhow::Result<()> {
     cluster.join_byzantine_host(false).await.unwrap();
     check_all(&mut cluster).unwrap();

@@ -37,6 +37,7 @@ pub(super) const EPISODES: &[Episode] = &[
     Episode { name: "replaced-too-early", operations: replaced_too_early },
     Episode { name: "interrupted-attaches", operations: interrupted_attaches },
     Episode { name: "rival-subnets", operations: rival_subnets },
+    Episode { name: "missed-revocation", operations: missed_revocation },
 ];
 
 /// Two running hosts with members in one network. Neither is drained.
@@ -48,6 +49,8 @@ pub(super) struct Cast {
     workload: Workload,
     /// The time after which a silent host is dead on all others.
     detection: Duration,
+    /// The running hosts other than the victim.
+    rest: Vec<usize>,
 }
 
 impl Cast {
@@ -64,7 +67,8 @@ impl Cast {
             is_peer && number != other && number >= SEEDS.into() && host.is_running() && !host.draining
         })?;
         let detection = cluster.timings.detection + 4 * cluster.interval;
-        Some(Cast { victim, other, workload: runner.workload_of(other)?, detection })
+        let rest = cluster.agents().map(|(host, ..)| host).filter(|host| *host != victim).collect();
+        Some(Cast { victim, other, workload: runner.workload_of(other)?, detection, rest })
     }
 }
 
@@ -119,7 +123,7 @@ fn small_subnet(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Ope
     ]
 }
 
-fn removed_host(&Cast { victim, other, workload, detection }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+fn removed_host(&Cast { victim, other, workload, detection, .. }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
     vec![Destroy(victim), Wait(detection), RemoveHost(other, victim), Restart(other), Attach(other, workload)]
 }
 
@@ -128,7 +132,10 @@ fn takeover(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<Operati
 }
 
 /// The victim restarts alone, with saved records that lack one of its peers.
-fn outdated_disk(&Cast { victim, other, workload, detection }: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+fn outdated_disk(
+    &Cast { victim, other, workload, detection, .. }: &Cast,
+    _: &mut SmallRng,
+) -> Vec<Operation> {
     vec![
         SetDisk(victim, Disk::Full),
         Attach(other, workload),
@@ -150,7 +157,7 @@ fn clean_restart(&Cast { victim, other, detection, .. }: &Cast, rng: &mut SmallR
 
 /// The victim wakes with an outdated view, and is asked at once for what another host has taken meanwhile.
 fn frozen_coordinator(
-    &Cast { victim, other, workload, detection }: &Cast,
+    &Cast { victim, other, workload, detection, .. }: &Cast,
     _: &mut SmallRng,
 ) -> Vec<Operation> {
     vec![
@@ -206,7 +213,7 @@ fn revoked_keeper(&Cast { victim, other, .. }: &Cast, _: &mut SmallRng) -> Vec<O
 
 /// Two hosts ask for one address, and for one ordinal, before either claim is published.
 fn contested_resources(
-    &Cast { victim, other, workload, detection }: &Cast,
+    &Cast { victim, other, workload, detection, .. }: &Cast,
     _: &mut SmallRng,
 ) -> Vec<Operation> {
     vec![
@@ -256,4 +263,13 @@ fn rival_subnets(&Cast { victim, other, detection, .. }: &Cast, _: &mut SmallRng
         Attach(other, workload),
         millis(3000),
     ]
+}
+
+/// The hosts hear of a revocation too late to confirm it. Then all restart together, so that none can remind another.
+fn missed_revocation(cast: &Cast, _: &mut SmallRng) -> Vec<Operation> {
+    let &Cast { victim, other, detection, .. } = cast;
+    let mut operations =
+        vec![Suspend(other), Wait(detection), Revoke(other, victim), Wait(detection), Heal, Settle];
+    operations.extend(cast.rest.iter().copied().map(Crash));
+    operations
 }
