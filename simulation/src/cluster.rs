@@ -112,6 +112,8 @@ pub struct Cluster {
     pub servers: servers::Servers,
     /// The peers that should have been removed at the last check, by host.
     pub due_removals: BTreeSet<(usize, netplumb::state::PublicKey)>,
+    /// The members whose FDB entries had an old address at the last check, by host.
+    pub misdirected: BTreeSet<(usize, MemberId)>,
     /// Since when the agent on each machine has been wrong about whether packets reach a host.
     pub misjudged_since: BTreeMap<(usize, HostId), Instant>,
     /// Each running call holds a copy.
@@ -151,6 +153,7 @@ impl Cluster {
             settings: settings::Settings::default(),
             servers: servers::Servers::default(),
             due_removals: BTreeSet::new(),
+            misdirected: BTreeSet::new(),
             misjudged_since: BTreeMap::new(),
             running_calls: Arc::default(),
             region: "simulated".parse()?,

@@ -76,6 +76,7 @@ pub fn check_second(cluster: &mut Cluster) -> anyhow::Result<()> {
     if cluster.hosts.len() > SMALL_REGION {
         return Ok(());
     }
+    kernels::check_endpoints(cluster).context(Invariant::PathsStay)?;
     liveness::check_live_hosts(cluster).context(Invariant::LiveHostsInDns)
 }
 

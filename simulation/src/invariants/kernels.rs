@@ -15,6 +15,7 @@ use netplumb::state::{PublicKey, SmallSet, Vtep};
 use node::agent::AgentState;
 use node::host::allocation::Ledger;
 use node::host::projection;
+use tokio::time::Instant;
 
 use super::check_each_agent;
 use crate::cluster::{Cluster, Host};
@@ -124,6 +125,41 @@ fn check_network(
             );
         }
     }
+    Ok(())
+}
+
+/// No FDB entry differs from the address of its host in the view at two checks in a row. A quiet region is too late to
+/// look: by then, the probes that the old address has lost have made the agent compute its entries again.
+pub fn check_endpoints(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let mut misdirected = BTreeSet::new();
+    for (number, host, state) in cluster.agents() {
+        if host.kernel_may_be_faulty(Instant::now()) {
+            continue;
+        }
+
+        let kernel = host.kernel.state();
+        for member in address_holders(&state.view, |_| true).into_values() {
+            let name = member.network.to_string();
+            let network = kernel.networks.get(&name).filter(|_| state.desired.networks.contains_key(&name));
+            let Some(fabric) = network.and_then(|network| network.fabric.as_ref()) else { continue };
+            let Some(found) = fabric.fdb.get(&projection::mac(member.host, member.id)) else { continue };
+
+            let owner = &state.view.hosts[member.host].records.host;
+            if found.iter().any(|vtep| vtep.address != owner.vtep) {
+                let entry = (number, member.id.clone());
+                ensure!(
+                    !cluster.misdirected.contains(&entry),
+                    "{} sends the frames for {} to {found:?}, but knows that {} is at {}",
+                    host.label(),
+                    member.id,
+                    member.host,
+                    owner.vtep
+                );
+                misdirected.insert(entry);
+            }
+        }
+    }
+    cluster.misdirected = misdirected;
     Ok(())
 }
 

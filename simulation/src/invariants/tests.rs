@@ -67,6 +67,7 @@ planted! {
     PathsStay {
         a_peer_that_is_gone_for_a_moment: "has lost its peer",
         a_path_that_loses_its_fdb_entry: "no longer reaches",
+        an_fdb_entry_with_an_old_address: "but knows that host-0 is at",
         a_link_that_does_not_return_after_a_restart: "no longer reaches",
     }
     AllHostsKnown { a_host_that_has_not_joined: "host-", }

@@ -13,8 +13,8 @@ use node::host::projection;
 use tokio::time::{Instant, sleep};
 
 use super::{check, member, use_tables};
-use crate::cluster::{Cluster, lock, tables};
-use crate::invariants::{check_all, check_quiet, kernels, packets};
+use crate::cluster::{Cluster, lock, machines, tables};
+use crate::invariants::{check_all, check_quiet, check_second, kernels, packets};
 use crate::operation::{KernelFault, Operation, RulesLoss};
 use crate::runner::Runner;
 
@@ -61,6 +61,16 @@ pub async fn a_missing_interface(mut cluster: Cluster) -> anyhow::Result<()> {
 pub async fn a_path_that_loses_its_fdb_entry(mut cluster: Cluster) -> anyhow::Result<()> {
     edit_network(&cluster, |network| network.fabric.as_mut().unwrap().fdb.clear());
     check(&mut cluster)
+}
+
+pub async fn an_fdb_entry_with_an_old_address(mut cluster: Cluster) -> anyhow::Result<()> {
+    let before = cluster.hosts[1].kernel.state();
+    machines::renumber(&mut cluster, 0).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+
+    cluster.hosts[1].kernel.edit(|kernel| kernel.clone_from(&before));
+    check_second(&mut cluster).unwrap();
+    check_second(&mut cluster)
 }
 
 /// The records, the packets and the plan each show this fault.
