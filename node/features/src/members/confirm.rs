@@ -10,6 +10,7 @@ use gossip::liveness::Liveness;
 use gossip::record::{MemberState, PublicKey};
 use gossip::view::Host;
 use node_agent::{AgentState, Handle, HostRequest, Responder, hosts_of, wait_for_change};
+use node_state::error::ErrorKind;
 use node_state::host::allocation::MemberKey;
 use node_state::host::model::Entry;
 use node_state::metrics::Metrics;
@@ -99,7 +100,8 @@ pub(super) async fn confirm(
     propagation
 }
 
-/// Responds once the member is in the kernel, or at once if its network has no members here.
+/// Responds once the member is in the kernel, or at once if its network has no members here. The response is
+/// false if the kernel has failed.
 pub(super) async fn answer(
     handle: Handle,
     from: HostId,
@@ -115,7 +117,15 @@ pub(super) async fn answer(
     let is_known = |state: &AgentState| !is_concerned(state) || member_state(&state.gossiped).is_some();
     let state = wait_for_change(&handle, &from, deadline, is_known).await?;
     if is_concerned(&state) {
-        handle.wait_for_kernel(state.kernel_revision, deadline).await.ok()?;
+        let kernel = handle.wait_for_kernel(state.kernel_revision, deadline).await.ok()?;
+
+        // A container with a failed operation may lack the peer or its new key. One that has exited needs neither.
+        let mut errors =
+            state.journal.live_in(asked.network).filter_map(|entry| kernel.failed.get(&entry.member));
+        if errors.any(|error| error.kind != ErrorKind::NotFound) {
+            responder.send(&false);
+            return Some(());
+        }
     }
     let member_state = member_state(&handle.state.borrow().gossiped);
     let is_awaited = responder.send(&true);
