@@ -5,6 +5,7 @@ mod byzantine_host;
 mod faulty_agent;
 mod faulty_wire;
 mod host;
+mod kernel_damage;
 mod kernel_log;
 pub mod machines;
 pub mod name_servers;
@@ -42,6 +43,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use host::{Choice, Host, HostState, SEEDS, address_of, sent_bytes};
+pub use kernel_damage::KernelPart;
 pub use kernel_log::{KernelLog, RemovedPeer};
 pub use network_conditions::NetworkConditions;
 #[cfg(test)]

@@ -13,7 +13,7 @@ use gossip::id::{AppId, NetworkId};
 use node::host::projection::PATIENCE;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{Cluster, servers, tables};
+use crate::cluster::{Cluster, Host, servers, tables};
 use crate::invariants::{self, CHECK_ALL_INTERVAL, Invariant, PUSH_TIME, PushWatch, QuietKernels};
 use crate::operation::{NETWORKS_MAX, Operation};
 use crate::progress::Progress;
@@ -27,9 +27,8 @@ const SETTLE_STEP: Duration = Duration::from_millis(250);
 const NEW_KEYS_TIME: Duration = Duration::from_secs(60);
 /// How long a quiet region has to stay quiet.
 const QUIET_TIME: Duration = Duration::from_secs(2);
-/// Time for repairs after a kernel fault: up to 30 s for an audit of all networks, and up to 30 s of backoff after an
-/// error.
-const KERNEL_REPAIR: Duration = Duration::from_secs(62);
+/// How long a drain may take: it waits for its confirmations, and for connections and cached names.
+const DRAIN_TIME: Duration = Duration::from_secs(62);
 
 /// A region with the networks and apps that operations refer to by number.
 pub struct Runner {
@@ -41,8 +40,8 @@ pub struct Runner {
     pushes: PushWatch,
     /// The time of the last fault.
     disturbed_at: Instant,
-    /// The deadline for kernel repairs.
-    repaired_by: Option<Instant>,
+    /// When the last drain must have returned.
+    drained_by: Option<Instant>,
     suspended: Vec<usize>,
     /// The time since the last fault, recorded each time the region settles.
     pub settled_after: Vec<Duration>,
@@ -70,7 +69,7 @@ impl Runner {
             next_full_check: now + CHECK_ALL_INTERVAL,
             pushes: PushWatch::default(),
             disturbed_at: now,
-            repaired_by: None,
+            drained_by: None,
             suspended: Vec::new(),
             settled_after: Vec::new(),
             rules_took: Vec::new(),
@@ -151,7 +150,9 @@ impl Runner {
         let limit = self.settle_time();
         let one_holder_after = self.join_time() + invariants::convergence_time(&self.cluster);
         while let Err(violation) = self.check_quiet() {
-            if self.disturbed_at.elapsed() > limit {
+            // A drain excuses only its own call.
+            let is_draining = self.cluster.pending_calls() > 0 && self.drained_by > Some(Instant::now());
+            if self.disturbed_at.elapsed() > limit && !is_draining {
                 return Err(
                     violation.context(format!("the region is not quiet {limit:?} after the last fault"))
                 );
@@ -228,7 +229,8 @@ impl Runner {
     /// How long the region may take to settle after the last fault: hosts find each other and are detected as alive,
     /// missed records are transferred, and kernels are repaired.
     fn settle_time(&self) -> Duration {
-        let repaired = self.repaired_by.map_or(Duration::ZERO, |until| until - self.disturbed_at.min(until));
+        let repaired_by = self.cluster.hosts.iter().filter_map(Host::kernel_repaired_by).max();
+        let repaired = repaired_by.map_or(Duration::ZERO, |until| until.duration_since(self.disturbed_at));
         let detected = self.join_time() + self.cluster.timings.detection;
         let convergence = invariants::convergence_time(&self.cluster);
         detected.max(repaired) + convergence + 4 * self.cluster.interval

@@ -28,13 +28,12 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use super::kernel_damage::KernelPart;
 use super::kernel_log::KernelLog;
 use super::name_servers::NameServers;
 
 /// MTU of every underlay, in bytes.
 pub const UNDERLAY_MTU: u32 = 1500;
-/// Maximum time to repair a kernel after a fault: one audit of all networks, plus the longest backoff after an error.
-const REPAIR_TIME: Duration = Duration::from_secs(65);
 /// How long a healthy disk takes for a write.
 const WRITE_TIME: Duration = Duration::from_millis(2);
 /// Number of seed hosts. The first machines are the seeds.
@@ -64,8 +63,8 @@ pub struct Host {
     pub has_duplicate: bool,
     /// When the agent last stopped gracefully. `None` after an agent with this name has joined again.
     pub stopped_at: Option<Instant>,
-    /// When drift was last injected, or kernel failures were last enabled or disabled.
-    pub kernel_fault_at: Option<Instant>,
+    /// When each part of the kernel has last drifted, if the region has not been quiet since.
+    pub(super) drift: BTreeMap<KernelPart, Instant>,
     /// The periods in which the disk was slow: the delay per write, and when the period ended.
     pub(super) slow_disk: Vec<(Duration, Option<Instant>)>,
     /// Whether the disk is full.
@@ -105,11 +104,9 @@ pub struct Host {
     pub(super) pause: PauseSwitch,
     /// The kernel's notable operations.
     pub kernel_log: Arc<Mutex<KernelLog>>,
-    /// Whether drift was injected since the region was quiet.
-    pub has_drifted: bool,
     /// The name servers of the agent's containers.
     pub name_servers: Arc<NameServers>,
-    /// Is replaced at each fault of the kernel, so that running calls notice it.
+    /// Is replaced when the kernel drifts, so that running calls notice it.
     pub kernel_intact: Arc<()>,
     pub(super) config: Config,
     pub(super) agent: Option<RunningAgent>,
@@ -272,7 +269,7 @@ impl Host {
             joined: None,
             stopped_at: None,
             has_duplicate: false,
-            kernel_fault_at: None,
+            drift: BTreeMap::new(),
             slow_disk: Vec::new(),
             disk_is_full: false,
             disk_was_full: false,
@@ -294,7 +291,6 @@ impl Host {
             removed_at: None,
             pause: PauseSwitch::default(),
             kernel_log: Arc::default(),
-            has_drifted: false,
             name_servers: Arc::default(),
             kernel_intact: Arc::default(),
             agent: None,
@@ -379,15 +375,11 @@ impl Host {
 
     /// Makes every Nth kernel operation fail. 0 disables the fault.
     pub(super) fn fail_kernel_ops(&mut self, every: usize) {
-        let did_fail = std::mem::replace(&mut self.kernel_fails, every > 0);
-        if did_fail || self.kernel_fails {
-            self.kernel_fault_at = Some(Instant::now());
-        }
+        self.kernel_fails = every > 0;
         if every == 0 {
             self.kernel.clear_fault();
             return;
         }
-        self.kernel_intact = Arc::default();
         let count = AtomicUsize::new(0);
         let log = self.kernel_log.clone();
         self.kernel.set_fault(move |_| {
@@ -404,8 +396,10 @@ impl Host {
 
     /// Makes each kernel operation take this long.
     pub fn slow_kernel(&mut self, op_time: Duration) {
-        if std::mem::replace(&mut self.kernel_log.lock().op_time, op_time) != op_time {
-            self.kernel_fault_at = Some(Instant::now());
+        let mut log = self.kernel_log.lock();
+        let before = std::mem::replace(&mut log.op_time, op_time);
+        if !before.is_zero() {
+            log.hold_up(before);
         }
     }
 
@@ -436,35 +430,18 @@ impl Host {
         slow.map(|(slow, _)| *slow).fold(WRITE_TIME, Duration::max)
     }
 
-    /// Whether a fault may still have affected the kernel at `time`.
-    pub fn kernel_may_be_faulty(&self, time: Instant) -> bool {
-        self.kernel_fails || !self.kernel_log.lock().op_time.is_zero() || self.awaits_repair(time)
-    }
-
-    /// Whether the agent may not have repaired the last fault by `time`.
-    pub fn awaits_repair(&self, time: Instant) -> bool {
-        // Nothing is repaired while the agent is down.
-        let time = match self.state {
-            HostState::Paused(since) | HostState::Stopped(since) | HostState::Crashed(since) => {
-                time.min(since)
-            }
-            _ => time,
-        };
-        self.kernel_fault_at.is_some_and(|at| at + REPAIR_TIME > time)
-    }
-
     /// Ends the exceptions for past faults, once the checks of a quiet region have passed.
     pub fn forget_faults(&mut self) {
         if self.is_running() && !self.kernel_fails {
-            self.kernel_fault_at = None;
-            self.has_drifted = false;
+            self.drift.clear();
+            let mut log = self.kernel_log.lock();
+            log.caught_up_by = None;
+            log.failures = 0;
         }
     }
 
     pub(super) fn agent_started(&mut self, agent: RunningAgent) {
-        if self.awaits_repair(Instant::now()) {
-            self.kernel_fault_at = Some(Instant::now());
-        }
+        self.resume_repairs();
         if std::mem::take(&mut self.journal_torn) {
             self.state_lost_at = Some(Instant::now());
         }

@@ -10,6 +10,12 @@ use node::host::model::ItemId;
 use node::store::MemoryStore;
 use tokio::time::Instant;
 
+/// The pause before the first retry, which doubles with each failure, and the longest one.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// How long an agent may take to catch up once its kernel works.
+const CATCH_UP: Duration = Duration::from_millis(500);
+
 /// The notable operations on one kernel since the last check.
 #[derive(Default)]
 pub struct KernelLog {
@@ -21,8 +27,10 @@ pub struct KernelLog {
     pub removed_peers: Vec<RemovedPeer>,
     /// When an operation failed, if none was tried at a later time.
     pub failed_at: Option<Instant>,
-    /// How many operations have failed since the agent started.
+    /// How many operations have failed since the agent started, or the region was quiet.
     pub failures: u32,
+    /// When the agent must have made up for the operations that have failed or were slow.
+    pub caught_up_by: Option<Instant>,
     /// How long each operation takes.
     pub op_time: Duration,
 }
@@ -39,6 +47,21 @@ impl KernelLog {
     pub(super) fn add_failure(&mut self) {
         self.failed_at = Some(Instant::now());
         self.failures += 1;
+        self.hold_up(self.backoff());
+    }
+
+    /// Notes that the agent cannot go on for this long.
+    pub(super) fn hold_up(&mut self, time: Duration) {
+        self.caught_up_by = self.caught_up_by.max(Some(Instant::now() + time + CATCH_UP));
+    }
+
+    /// How long the agent may take to repeat the last operation that has failed.
+    pub fn retry_time(&self) -> Duration {
+        self.backoff() + CATCH_UP
+    }
+
+    fn backoff(&self) -> Duration {
+        (BACKOFF_MIN * (1 << self.failures.min(8)) / 2).min(BACKOFF_MAX)
     }
 
     /// Takes in an operation that has led to `state`.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::host::UNDERLAY_MTU;
 use super::tables::are_rules_withheld;
-use super::{Cluster, HostState};
+use super::{Cluster, HostState, KernelPart};
 
 /// Time for a new member's record to reach the other hosts.
 pub const SPREAD: Duration = Duration::from_secs(5);
@@ -36,9 +36,7 @@ pub fn unpause(cluster: &mut Cluster, host: usize) {
     cluster.trace.add(format_args!("{} wakes", host.label()));
 
     let now = Instant::now();
-    if host.awaits_repair(now) {
-        host.kernel_fault_at = Some(now);
-    }
+    host.resume_repairs();
     host.pause.resume();
     host.state = HostState::Running(now);
     host.resumed_at = Some(now);
@@ -114,6 +112,6 @@ pub fn is_recoverable(cluster: &Cluster, number: usize) -> bool {
         && cluster.conditions.last_disturbance().elapsed() > SPREAD;
 
     // The members' interfaces must be intact, because recovery reads the keys from them.
-    let has_interfaces = !host.kernel_may_be_faulty(Instant::now());
+    let has_interfaces = !host.kernel_fails && !host.kernel_may_differ(KernelPart::Paths, Instant::now());
     host.is_running() && is_spread && helpers.count() > 1 && is_undisturbed && has_interfaces
 }

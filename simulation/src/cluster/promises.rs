@@ -31,7 +31,7 @@ struct Confirmer {
     store: MemoryStore,
     /// Its members in the call's network.
     members: BTreeSet<MemberId>,
-    /// Ends with the next fault of its kernel.
+    /// Ends when its kernel drifts.
     intact: Weak<()>,
 }
 
@@ -63,8 +63,8 @@ impl Witness {
             let holders = address_holders(&state.view, |network| *network == entry.network);
             let has_rival =
                 holders.get(&(entry.network, entry.address)).is_some_and(|holder| holder.id != id);
-            let awaits_rules = state.desired.networks.values().any(|network| network.tables.awaits_rules);
-            if has_rival || awaits_rules || !state.view.is_conclusive() {
+            let desired = state.desired.networks.get(&entry.network.to_string());
+            if has_rival || desired.is_some_and(|network| network.tables.awaits_rules) {
                 continue;
             }
 
@@ -145,7 +145,7 @@ impl Witness {
         }
     }
 
-    /// None if the host's agent has ended during the call, or its kernel has had a fault.
+    /// None if the host's agent has ended during the call, or its kernel has drifted.
     fn confirmer(&self, host: &HostId) -> Option<&Confirmer> {
         self.others
             .get(host)
@@ -155,7 +155,7 @@ impl Witness {
 
 impl Confirmer {
     fn of(host: &Host, network: NetworkId) -> Option<Confirmer> {
-        let is_faulty = host.has_duplicate || host.has_drifted || host.kernel_fails;
+        let is_faulty = host.has_duplicate || host.may_have_drift();
         let agent = host.agent.as_ref().filter(|_| !is_faulty)?.state.clone();
         let journal = agent.borrow().journal.clone();
         let ready =

@@ -323,6 +323,11 @@ impl ReferenceModel {
         lock(&self.observations).conflicts.contains_key(&(member.entry.network, member.entry.address))
     }
 
+    /// Whether kernels may have had to follow a new key or a conflict of this member.
+    pub fn may_be_changing(&self, member: &ExpectedMember) -> bool {
+        member.may_change_key || member.moves > 0 || self.had_conflict(member)
+    }
+
     /// Calls `check` for every address that ever had a conflict.
     pub fn each_conflict(
         &self,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::claims::was_undisturbed;
 use crate::cluster::tables::are_rules_withheld;
-use crate::cluster::{AttachResult, Cluster, HostState};
+use crate::cluster::{AttachResult, Cluster, HostState, KernelPart};
 
 /// Time allowed for trying five unresponsive coordinators, excluding the stabilization period of a new coordinator.
 const UNRESPONSIVE: Duration = Duration::from_millis(1_500);
@@ -74,7 +74,7 @@ fn time_limit(cluster: &Cluster, attach: &AttachResult) -> Duration {
 
     let joined = cluster.model.joined(&host.label()).filter(|joined| *joined <= attach.began + WHOLE_CALL);
     match joined {
-        Some(joined) if !host.kernel_may_be_faulty(attach.began) => {
+        Some(joined) if !host.kernel_may_differ(KernelPart::Paths, attach.began) => {
             let until_last_attempt = last_attempt(cluster, attach, joined) - attach.began;
             until_last_attempt + UNRESPONSIVE + cluster.timings.stabilization + CREATION + written
         }
@@ -127,7 +127,7 @@ fn is_undisturbed(cluster: &Cluster, attach: &AttachResult) -> bool {
     joined
         && !lacks_rules
         && was_undisturbed(cluster, attach.began)
-        && !host.kernel_may_be_faulty(attach.began)
+        && !host.kernel_may_differ(KernelPart::Paths, attach.began)
 }
 
 /// Checks that detaches finish within their time limit.

@@ -1,15 +1,9 @@
 //! Checks the order of kernel operations, and that failed ones are retried.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, bail};
 
 use super::kernels::check_plan;
 use crate::cluster::{Cluster, HostState};
-
-/// The pause before the first retry, which doubles with each failure, and the longest one.
-const BACKOFF_MIN: Duration = Duration::from_millis(500);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 pub fn check_journal_first(cluster: &Cluster) -> anyhow::Result<()> {
     for host in &cluster.hosts {
@@ -34,12 +28,12 @@ pub fn check_retries(cluster: &Cluster) -> anyhow::Result<()> {
     for host in &cluster.hosts {
         let HostState::Running(since) = host.state else { continue };
         let mut log = host.kernel_log.lock();
-        let backoff = (BACKOFF_MIN * (1 << log.failures.min(8)) / 2).min(BACKOFF_MAX);
-        let overdue = log.failed_at.take_if(|at| since.max(*at).elapsed() > backoff + BACKOFF_MIN);
+        let limit = log.retry_time();
+        let overdue = log.failed_at.take_if(|at| since.max(*at).elapsed() > limit);
         drop(log);
 
         // Drift waits for the audit.
-        if let Some(at) = overdue.filter(|at| *at >= since && !host.has_drifted)
+        if let Some(at) = overdue.filter(|at| *at >= since && !host.may_have_drift())
             && let Some(state) = host.agent_state()
         {
             check_plan(host, &state, &state.ledger())

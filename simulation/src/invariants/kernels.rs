@@ -18,7 +18,7 @@ use node::host::projection;
 use tokio::time::Instant;
 
 use super::check_each_agent;
-use crate::cluster::{Cluster, Host};
+use crate::cluster::{Cluster, Host, KernelPart};
 use crate::oracle::{LiveMember, address_holders, are_equal};
 
 const WIREGUARD_PORT: u16 = 51820;
@@ -133,7 +133,7 @@ fn check_network(
 pub fn check_endpoints(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut misdirected = BTreeSet::new();
     for (number, host, state) in cluster.agents() {
-        if host.kernel_may_be_faulty(Instant::now()) {
+        if host.kernel_may_differ(KernelPart::Paths, Instant::now()) {
             continue;
         }
 

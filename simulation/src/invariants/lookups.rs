@@ -115,7 +115,7 @@ impl Asker<'_> {
 
     fn can_use(&self, address: Ipv4Addr) -> bool {
         if !STABLE_RANGE.contains(&address)
-            || self.host.kernel_may_be_faulty(tokio::time::Instant::now())
+            || self.host.kernel_may_lag(tokio::time::Instant::now())
             || self.state.losers.contains(&self.client.member)
         {
             return true;

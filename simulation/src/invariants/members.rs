@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::claims::undisturbed_since;
 use super::liveness::is_isolated;
-use crate::cluster::{Cluster, ExpectedMember, Host};
+use crate::cluster::{Cluster, ExpectedMember, Host, KernelPart};
 use crate::oracle::{address_holders, are_equal};
 
 /// How long an agent may take after its join to recover a lost state directory from the region.
@@ -80,15 +80,20 @@ pub fn check_local_members(cluster: &Cluster) -> anyhow::Result<()> {
     for (number, members) in by_host {
         let host = &cluster.hosts[number];
         if !is_recovering(cluster, number) {
-            check_host(host, &members).with_context(|| host.label())?;
+            check_host(cluster, host, &members).with_context(|| host.label())?;
         }
     }
     Ok(())
 }
 
-fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::Result<()> {
+fn check_host(
+    cluster: &Cluster,
+    host: &Host,
+    members: &[(&MemberId, &ExpectedMember)],
+) -> anyhow::Result<()> {
     let (state, kernel) = (host.agent_state(), host.kernel.state());
-    let may_be_faulty = host.kernel_may_be_faulty(Instant::now());
+    let has_drifted = host.may_have_drifted(KernelPart::Interfaces, Instant::now());
+    let lags = host.kernel_may_lag(Instant::now());
     for (id, member) in members {
         let entry = state.as_ref().map(|state| journal_entry(state, id, member)).transpose()?;
         let former_key = host.kernel.former_key(&member.entry.network.to_string(), id.as_str());
@@ -98,7 +103,8 @@ fn check_host(host: &Host, members: &[(&MemberId, &ExpectedMember)]) -> anyhow::
             let holders = address_holders(&state.view, |network| *network == entry.network);
             holders.get(&(entry.network, entry.address)).is_none_or(|holder| holder.id != *id)
         });
-        if !lost_address && !may_be_faulty {
+        let is_unfinished = lags && cluster.model.may_be_changing(member);
+        if !lost_address && !has_drifted && !is_unfinished {
             return Err(missing.context(format!("member {id} at {}", member.entry.address)));
         }
     }

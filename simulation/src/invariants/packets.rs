@@ -13,7 +13,7 @@ use super::CHECK_ALL_INTERVAL;
 use super::liveness::are_in_contact;
 use super::members::is_recovering;
 use crate::cluster::underlay::{Endpoint, Links, Underlay};
-use crate::cluster::{Cluster, ExpectedMember, HostState, RemovedPeer, SMALL_REGION};
+use crate::cluster::{Cluster, ExpectedMember, HostState, KernelPart, RemovedPeer, SMALL_REGION};
 use crate::oracle::{address_holders, conflicting_addresses};
 
 /// A packet is dropped, or reaches a container of the app and type that the sender's agent expects at that address.
@@ -70,7 +70,7 @@ fn is_sampled(cluster: &Cluster, host: usize) -> bool {
 }
 
 /// A member that has reached another one keeps reaching it, whatever happens to agents and gossip. Exceptions: one of
-/// the two changes its address or is removed, the receiver's host expires, or a kernel fault is injected.
+/// the two changes its address or is removed, the receiver's host expires, or its objects drift.
 ///
 /// A link pauses without its agents or a relay. The kernels must keep the path meanwhile, and the link must carry it
 /// again once the agents are in contact.
@@ -161,6 +161,11 @@ fn may_be_unreachable(
     if hosts.iter().any(|host| has_conflict(*host, sender) || has_conflict(*host, receiver)) {
         return true;
     }
+    // Failing operations end no path, but may keep a kernel from following a change.
+    let lags = hosts.iter().any(|host| cluster.hosts[*host].kernel_may_lag(Instant::now()));
+    if lags && (cluster.model.may_be_changing(sender) || cluster.model.may_be_changing(receiver)) {
+        return true;
+    }
     // After a restart, the sender's agent may have loaded a saved view in which another member holds the address.
     let (network, address) = (receiver.entry.network, receiver.entry.address);
     let state = cluster.hosts[sender.host].agent_state().filter(|state| state.view.stale);
@@ -188,8 +193,7 @@ fn members_by_network(cluster: &Cluster) -> BTreeMap<NetworkId, Vec<(&MemberId, 
 /// Whether all of a member's objects must currently exist.
 fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     let host = &cluster.hosts[member.host];
-    let may_be_faulty = host.awaits_repair(Instant::now());
-    !member.leaving && member.moves == 0 && !may_be_faulty
+    !member.leaving && member.moves == 0 && !host.may_have_drifted(KernelPart::Paths, Instant::now())
 }
 
 /// Whether the receiver's host may have expired for the sender's, or a clone of either may have published incorrect records.

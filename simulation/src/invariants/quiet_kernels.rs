@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::tables::{names, waits};
 use crate::cluster::Cluster;
 
-/// Records the operations on all kernels, except on those that may still be under repair.
+/// Records the operations on all kernels, except on those that may have some to repeat.
 pub struct QuietKernels {
     since: Instant,
     /// The networks with a member that was starting.
@@ -26,7 +26,7 @@ impl QuietKernels {
         let (since, mut watched) = (Instant::now(), Vec::new());
         for (number, host) in cluster.hosts.iter().enumerate() {
             // A revoked host is not a part of the region, and removes its peers whenever it learns that.
-            if host.kernel_may_be_faulty(since) || host.revoked_at.is_some() {
+            if host.kernel_fails || host.kernel_may_lag(since) || host.revoked_at.is_some() {
                 continue;
             }
             let (sender, ops) = mpsc::channel();

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, SMALL_REGION};
 pub fn check_removals(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut due = BTreeSet::new();
     for (number, host, state) in cluster.agents().take(SMALL_REGION) {
-        if host.kernel_may_be_faulty(Instant::now()) {
+        if host.kernel_may_lag(Instant::now()) {
             continue;
         }
         let (view, kernel) = (&state.view, host.kernel.state());

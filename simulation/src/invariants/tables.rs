@@ -15,7 +15,7 @@ use node::host::policy::{AppSelector, Policy, RuleMode};
 use node::host::projection::StableName;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, HostState, Origin};
+use crate::cluster::{Cluster, HostState, KernelPart, Origin};
 
 /// The ports in rules.
 pub const PORTS: RangeInclusive<u16> = 1..=2;
@@ -157,7 +157,7 @@ pub fn check_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
         check_each(cluster, |member| {
             let (network, key) = (member.origin.network, (member.host, member.origin.network));
             let is_due = last.get(&key) == known.last.get(&key)
-                && !cluster.hosts[member.host].kernel_may_be_faulty(Instant::now());
+                && !cluster.hosts[member.host].kernel_may_differ(KernelPart::Filters, Instant::now());
             let is_known = cluster.hosts[member.host]
                 .agent_state()
                 .is_some_and(|state| state.journal.live().any(|e| e.member.as_str() == member.id));

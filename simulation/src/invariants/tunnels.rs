@@ -8,8 +8,8 @@ use gossip::record::MemberState;
 use node::agent::AgentState;
 use tokio::time::Instant;
 
-use crate::cluster::Cluster;
 use crate::cluster::underlay::Underlay;
+use crate::cluster::{Cluster, KernelPart};
 use crate::oracle::{LiveMember, Reach, address_holders, reach};
 
 /// How long an agent may misjudge a host: the longest pause between probes, and two lost ones.
@@ -25,7 +25,7 @@ pub fn check(cluster: &mut Cluster) -> anyhow::Result<()> {
     let underlay = cluster.underlay();
     let mut misjudged = BTreeMap::new();
     for (number, host, state) in cluster.agents() {
-        if state.view.isolated || host.kernel_may_be_faulty(Instant::now()) {
+        if state.view.isolated || host.kernel_may_differ(KernelPart::Paths, Instant::now()) {
             continue;
         }
 

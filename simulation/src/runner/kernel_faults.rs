@@ -4,9 +4,9 @@ use anyhow::Context as _;
 use netplumb::observed::{ObservedNetwork, PortFlags};
 use netplumb::state::{SmallSet, Vtep};
 use netplumb::tables::Installed;
-use tokio::time::Instant;
 
 use super::Runner;
+use crate::cluster::KernelPart;
 use crate::operation::KernelFault;
 
 impl Runner {
@@ -16,13 +16,24 @@ impl Runner {
         let (_, other) = others.next().context("there is only one host")?;
         let other = Vtep { address: other.vtep(), port: 4789 };
         let host = &mut self.cluster.hosts[host];
-        host.kernel_fault_at = Some(Instant::now());
-        host.has_drifted = true;
-        host.kernel_intact = Default::default();
+        host.add_drift(harmed_parts(fault));
         host.kernel.edit(|kernel| {
             kernel.networks.values_mut().for_each(|network| change_network(network, fault, other));
         });
         Ok(())
+    }
+}
+
+fn harmed_parts(fault: KernelFault) -> &'static [KernelPart] {
+    match fault {
+        KernelFault::RemoveInterfaces => &[KernelPart::Interfaces, KernelPart::Paths],
+        KernelFault::RemoveFdbEntries
+        | KernelFault::RedirectFdbEntries
+        | KernelFault::RemoveVxlan
+        | KernelFault::RemovePeers
+        | KernelFault::RemoveNetworks => &[KernelPart::Paths],
+        KernelFault::EnableFlooding => &[KernelPart::Ports],
+        KernelFault::AlterFilters | KernelFault::RemoveFilters => &[KernelPart::Filters],
     }
 }
 

@@ -9,7 +9,7 @@ use gossip::testing::{Delay, Link};
 use node::host::policy::{PolicyEdit, RuleStanding, parse_rules};
 use tokio::time::Instant;
 
-use super::{KERNEL_REPAIR, Runner};
+use super::{DRAIN_TIME, Runner};
 use crate::cluster::servers::{set_health, toggle_drain};
 use crate::cluster::tables::{edit_rules, lose_rules, set_balance};
 use crate::cluster::{Choice, ExpectedMember, HostState, machines};
@@ -127,8 +127,7 @@ impl Runner {
                 self.cluster.kill_container(&member);
             }
             Operation::ToggleDrain(host, index) => {
-                // A drain may wait for half a minute.
-                self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
+                self.drained_by = Some(Instant::now() + DRAIN_TIME);
                 let member = self.member(host, index)?;
                 toggle_drain(&mut self.cluster, host, &member)?;
             }
@@ -229,14 +228,8 @@ impl Runner {
             Operation::Suspend(host) => self.suspend(*host),
             Operation::Resume(host) => self.resume(*host),
             Operation::SetDisk(host, disk) => self.set_disk(*host, *disk),
-            Operation::FailKernelOps(host, every) => {
-                self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
-                self.cluster.fail_kernel_ops(*host, *every);
-            }
-            Operation::ChangeKernel(host, fault) => {
-                self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
-                self.change_kernel(*host, *fault)?;
-            }
+            Operation::FailKernelOps(host, every) => self.cluster.fail_kernel_ops(*host, *every),
+            Operation::ChangeKernel(host, fault) => self.change_kernel(*host, *fault)?,
             Operation::Byzantine(step) => self.direct_attacker(*step).await?,
             _ => {}
         }
@@ -440,9 +433,6 @@ impl Runner {
             self.set_disk(host, Disk::Healthy);
             if self.cluster.hosts[host].withholds_rules.swap(false, Ordering::Relaxed) {
                 self.cluster.conditions.disturb();
-            }
-            if self.cluster.hosts[host].kernel_fails {
-                self.repaired_by = Some(Instant::now() + KERNEL_REPAIR);
             }
             self.cluster.fail_kernel_ops(host, 0);
             self.cluster.hosts[host].slow_kernel(Duration::ZERO);
