@@ -42,16 +42,19 @@ use node::store::MemoryStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub use host::{Choice, Host, HostState, SEEDS, address_of, sent_bytes};
+pub use host::{AnnouncedStop, Choice, Host, HostState, SEEDS, address_of, sent_bytes};
 pub use kernel_damage::KernelPart;
 pub use kernel_log::{KernelLog, RemovedPeer};
 pub use network_conditions::NetworkConditions;
 #[cfg(test)]
 pub use reference_model::lock;
-pub use reference_model::{AttachCall, AttachResult, EndReason, ExpectedMember, Origin, ReferenceModel};
+pub use reference_model::{
+    AttachCall, AttachResult, EndReason, ExpectedMember, Origin, REKEY_AFTER_MS, ReferenceModel,
+};
 pub use timers::{CHITCHAT_GRACE, COOL_DOWN, EXPIRY, RESTART_WINDOW, RETENTION, Timers};
 
 use crate::byzantine::ByzantineHost;
+use crate::oracle::conflicting_addresses;
 use crate::runtime::{SHARDS, Shards};
 use crate::trace::Trace;
 use host::RunningAgent;
@@ -104,6 +107,8 @@ pub struct Cluster {
     pub(crate) byzantine_host: Option<ByzantineHost>,
     /// For each pair of hosts, the last time at which the first was required to see the second as up.
     pub last_contact: BTreeMap<(usize, usize), Instant>,
+    /// For each pair of hosts, the last time at which each saw the other as alive.
+    pub met_at: BTreeMap<(usize, usize), Instant>,
     /// The state of each agent at the last check of its zones.
     pub checked_zones: BTreeMap<usize, AgentState>,
     /// The rules that the checks have seen.
@@ -150,6 +155,7 @@ impl Cluster {
             conditions: NetworkConditions::new(shards.network.clone()),
             byzantine_host: None,
             last_contact: BTreeMap::new(),
+            met_at: BTreeMap::new(),
             checked_zones: BTreeMap::new(),
             known_rules: tables::KnownRules::default(),
             settings: settings::Settings::default(),
@@ -195,12 +201,13 @@ impl Cluster {
         let region = self.region.clone();
         let shard = self.shards.of(host);
         let network = self.conditions.network.shard(shard.number);
-        let host = &mut self.hosts[host];
+        let number = host;
+        let host = &mut self.hosts[number];
         ensure!(host.agent.is_none(), "{} is already running", host.id);
         let identity = testing::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
         if host.journal_torn {
-            self.settings.lose_disk();
+            self.settings.lose_disk(number);
         }
         host.pause = PauseSwitch::default();
         let wire = Arc::new(faulty_wire::FaultyWire {
@@ -282,7 +289,7 @@ impl Cluster {
         self.trace.add(format_args!("{} is destroyed", self.hosts[host].label()));
         self.hosts[host].agent_ended(HostState::Destroyed(Instant::now()));
         self.model.end_all(host, EndReason::MachineDestroyed);
-        self.settings.lose_disk();
+        self.settings.lose_disk(host);
         self.conditions.disturb();
     }
 
@@ -307,7 +314,7 @@ impl Cluster {
 
     /// Deletes the state directory of a host whose agent is down.
     pub fn delete_state(&mut self, host: usize) {
-        self.settings.lose_disk();
+        self.settings.lose_disk(host);
         self.known_rules.before_loss.retain(|(of, _), _| *of != host);
         let host = &mut self.hosts[host];
         self.trace.add(format_args!("{} loses its state directory", host.label()));
@@ -367,7 +374,7 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let (mut request, netns) = self.hosts[host].start_container(network, app, process, choice);
         servers::start(self, host, netns.clone(), &mut request);
-        let attach = AttachCall { host, request, netns: netns.path, began: Instant::now() + delay };
+        let attach = AttachCall { host, network, request, netns: netns.path, began: Instant::now() + delay };
         let features = self.features(host)?;
         let sender = self.model.begin_attach(&attach, self.shards.of(host).number);
         let witness = Witness::new(self, host, network);
@@ -437,7 +444,7 @@ impl Cluster {
 
         // A removal releases the host's members, even if they still run.
         self.hosts[dead].removed_at = Some(Instant::now());
-        self.model.forget_paths(dead);
+        self.model.forget_paths(|from, to| from.host != to.host && (from.host == dead || to.host == dead));
         self.last_contact.retain(|(_, other), _| *other != dead);
         let members = &self.model.members;
         self.servers
@@ -502,6 +509,17 @@ impl Cluster {
         self.trace.add(format_args!("the container of {id} on {} exits", self.hosts[host].label()));
         self.hosts[host].kernel.stop_container(netns);
         self.model.end(id, EndReason::ContainerEnded);
+    }
+
+    /// Ends the exceptions for past faults, once the checks of a quiet region have passed.
+    pub fn forget_faults(&mut self) {
+        for host in &mut self.hosts {
+            host.forget_faults();
+        }
+
+        // A dead host cannot give its addresses up.
+        let lasting = self.agents().flat_map(|(.., state)| conflicting_addresses(&state.view)).collect();
+        self.model.forget_changes(&self.hosts, &lasting);
     }
 
     /// Updates the reference model with the results of calls.

@@ -36,6 +36,7 @@ use tokio::runtime::Handle;
 
 pub use self::catalogue::Invariant;
 pub use self::claims::{check_one_holder, convergence_time};
+pub use self::members::check_new_keys;
 pub use self::pushes::{PUSH_TIME, PushWatch};
 pub use self::quiet_kernels::QuietKernels;
 pub use self::servers::disagree_on_a_start;

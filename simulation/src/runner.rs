@@ -177,7 +177,9 @@ impl Runner {
             self.check()?;
         }
 
-        // An agent misses a step while it is stopped.
+        invariants::check_new_keys(&self.cluster).context(Invariant::PathsStay)?;
+
+        // An agent that restarts forgets what its clock has shown since a key was made.
         self.cluster.model.members.values_mut().for_each(|member| member.latest_clock_ms = 0);
         self.disturbed_at = Instant::now();
         self.wait_until_quiet().await
@@ -196,9 +198,7 @@ impl Runner {
         invariants::check_all(&mut self.cluster)?;
         self.check_still_quiet().await?;
         kernels.check(&self.cluster).context(Invariant::KernelFollowsView)?;
-        for host in &mut self.cluster.hosts {
-            host.forget_faults();
-        }
+        self.cluster.forget_faults();
         invariants::settle_settings(&self.cluster);
         servers::connect(&mut self.cluster);
         self.cluster.trace.add("the region is quiet, and all invariants hold");

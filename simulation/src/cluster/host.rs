@@ -1,6 +1,6 @@
 //! A machine with its agent. Kernel, disk and clock are in memory and outlive the agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use gossip::WallClock;
-use gossip::id::{AppId, HostId, NetworkId, ProcessType, Region};
+use gossip::id::{AppId, HostId, MemberId, NetworkId, ProcessType, Region};
 use gossip::pause::PauseSwitch;
 use gossip::quic::LinkPlan;
 use gossip::{Counters, Identity};
@@ -19,6 +19,7 @@ use netplumb::state::Vtep;
 use node::agent::AgentState;
 use node::config::{Config, Thresholds};
 use node::daemon::Agent;
+use node::host::model::ItemId;
 use node::host::projection::{LinkUse, LocalHost};
 use node::members::attach::{AttachOptions, AttachRequest, Netns};
 use node::paths::plan::{PlanSettings, plan};
@@ -63,19 +64,21 @@ pub struct Host {
     pub has_duplicate: bool,
     /// When the agent last stopped gracefully. `None` after an agent with this name has joined again.
     pub stopped_at: Option<Instant>,
+    /// The last such stop whose news has had time to spread.
+    pub announced_stop: Option<AnnouncedStop>,
     /// When each part of the kernel has last drifted, if the region has not been quiet since.
     pub(super) drift: BTreeMap<KernelPart, Instant>,
     /// The periods in which the disk was slow: the delay per write, and when the period ended.
     pub(super) slow_disk: Vec<(Duration, Option<Instant>)>,
     /// Whether the disk is full.
     pub disk_is_full: bool,
-    /// Whether the disk has been full since the agent's start.
-    pub disk_was_full: bool,
+    /// The members whose entries were missing when the disk ceased to be full.
+    pub unwritten_members: BTreeSet<MemberId>,
     /// When the disk last ceased to be full.
     pub disk_freed_at: Option<Instant>,
     /// The machines whose revocation its disk must have, and since when.
     pub saved_revocations: BTreeMap<usize, Instant>,
-    /// When the state directory was last lost.
+    /// When the state directory was last lost, if the region has not been quiet since.
     pub state_lost_at: Option<Instant>,
     /// Whether the journal may be damaged. The next start counts as a loss of the state directory.
     pub journal_torn: bool,
@@ -85,6 +88,8 @@ pub struct Host {
     pub(super) is_drain_unsaved: bool,
     /// Whether the machine is a clone of another one.
     pub is_clone: bool,
+    /// Whether the region has been quiet since the machine was destroyed.
+    is_past: bool,
     /// When the host was revoked.
     pub revoked_at: Option<Instant>,
     /// Whether `warren region revoke` would have reported success for this host.
@@ -134,6 +139,20 @@ pub enum HostState {
     Destroyed(Instant),
 }
 
+impl HostState {
+    /// When the agent entered this state. None if it was never started.
+    pub fn since(self) -> Option<Instant> {
+        match self {
+            HostState::New => None,
+            HostState::Running(at)
+            | HostState::Paused(at)
+            | HostState::Stopped(at)
+            | HostState::Crashed(at)
+            | HostState::Destroyed(at) => Some(at),
+        }
+    }
+}
+
 impl fmt::Display for HostState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (state, since) = match self {
@@ -146,6 +165,15 @@ impl fmt::Display for HostState {
         };
         write!(f, "{state} for {:.1} s", since.elapsed().as_secs_f64())
     }
+}
+
+/// A graceful stop on a network without faults.
+#[derive(Clone, Copy)]
+pub struct AnnouncedStop {
+    /// When the agent stopped.
+    pub at: Instant,
+    /// The network's last change before that.
+    pub calm_since: Option<Instant>,
 }
 
 /// What the caller of an attach chooses.
@@ -268,11 +296,12 @@ impl Host {
             knows_region: false,
             joined: None,
             stopped_at: None,
+            announced_stop: None,
             has_duplicate: false,
             drift: BTreeMap::new(),
             slow_disk: Vec::new(),
             disk_is_full: false,
-            disk_was_full: false,
+            unwritten_members: BTreeSet::new(),
             disk_freed_at: None,
             saved_revocations: BTreeMap::new(),
             state_lost_at: None,
@@ -280,6 +309,7 @@ impl Host {
             draining: false,
             is_drain_unsaved: false,
             is_clone: false,
+            is_past: false,
             revoked_at: None,
             is_revocation_confirmed: Arc::default(),
             withholds_rules: Arc::default(),
@@ -407,10 +437,15 @@ impl Host {
     pub fn set_disk_full(&mut self, is_full: bool) {
         if self.disk_is_full && !is_full {
             self.disk_freed_at = Some(Instant::now());
+            if let Some(agent) = &self.agent {
+                let journal = agent.state.borrow().journal.clone();
+                let ids = journal.all().map(|entry| entry.member.clone());
+                let missing = ids.filter(|id| self.store.item(&ItemId::Member(id.clone())).is_none());
+                self.unwritten_members.extend(missing);
+            }
         }
         self.store.set_full(is_full);
         self.disk_is_full = is_full;
-        self.disk_was_full |= is_full;
     }
 
     /// Delays each journal write by `time`.
@@ -430,8 +465,18 @@ impl Host {
         slow.map(|(slow, _)| *slow).fold(WRITE_TIME, Duration::max)
     }
 
+    /// Whether this is a clone whose records may be in some view, in place of its original's.
+    pub fn may_impersonate(&self, id: &HostId) -> bool {
+        self.is_clone && self.id == *id && !self.is_past
+    }
+
     /// Ends the exceptions for past faults, once the checks of a quiet region have passed.
     pub fn forget_faults(&mut self) {
+        self.is_past = matches!(self.state, HostState::Destroyed(_));
+        if self.is_running() {
+            self.state_lost_at = None;
+        }
+
         if self.is_running() && !self.kernel_fails {
             self.drift.clear();
             let mut log = self.kernel_log.lock();
@@ -448,7 +493,6 @@ impl Host {
         self.agent = Some(agent);
         self.kernel_log.lock().failures = 0;
         self.knows_region = false;
-        self.disk_was_full = self.disk_is_full;
         self.state = HostState::Running(Instant::now());
         self.starts.push(Instant::now());
     }

@@ -88,7 +88,7 @@ pub async fn renumber(cluster: &mut Cluster, number: usize) -> anyhow::Result<()
     host.kernel.set_underlay(address, UNDERLAY_MTU);
 
     // The other hosts send to the old address until they hear of the new one.
-    cluster.model.forget_paths(number);
+    cluster.model.forget_paths(|from, to| from.host != number && to.host == number);
     cluster.start(number).await
 }
 

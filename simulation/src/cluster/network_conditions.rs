@@ -209,6 +209,11 @@ impl NetworkConditions {
         is_good.then(|| self.link_changes.get(&(a.min(b), a.max(b))).copied())
     }
 
+    /// When the link between two machines was last cut or mended.
+    pub fn link_changed_at(&self, a: usize, b: usize) -> Option<Instant> {
+        self.link_changes.get(&(a.min(b), a.max(b))).copied()
+    }
+
     /// When all machines last became connected. `None` while a link is cut.
     pub fn connected_since(&self) -> Option<Instant> {
         self.connected_since

@@ -18,13 +18,15 @@ use super::Host;
 use crate::trace::Trace;
 
 /// How long WireGuard uses a session before the next handshake.
-const REKEY_AFTER_MS: u64 = 120_000;
+pub const REKEY_AFTER_MS: u64 = 120_000;
 
 /// A call to attach.
 #[derive(Clone)]
 pub struct AttachCall {
     /// The machine.
     pub host: usize,
+    /// The network that it names.
+    pub network: NetworkId,
     /// The call.
     pub request: AttachRequest,
     /// The container's network namespace.
@@ -73,9 +75,13 @@ pub struct ExpectedMember {
     pub attached_at: Instant,
     /// How many times its address or ordinal has changed.
     pub moves: usize,
+    /// Whether that has happened since the region was quiet.
+    pub has_moved: bool,
     /// The latest time that its host's clock has shown under its key before a jump, in milliseconds since 1970.
     pub latest_clock_ms: u64,
-    /// Whether a new key was ever requested for it, or its host's clock was set back far enough to need one.
+    /// Whether its host's clock was set back so far that its present key has to be replaced.
+    pub needs_new_key: bool,
+    /// Whether it has needed a new key since the region was quiet, or one was requested.
     pub may_change_key: bool,
     /// How many times its key has changed.
     pub key_changes: usize,
@@ -201,8 +207,8 @@ pub struct ReferenceModel {
     pub members: BTreeMap<MemberId, ExpectedMember>,
     /// Former members in the order in which they ended.
     pub ended: Vec<EndedMember>,
-    /// Failed attaches with their host and duration.
-    pub failed_attaches: Vec<(usize, Error, Duration)>,
+    /// The network of each attach that has failed.
+    pub failed_attaches: Vec<NetworkId>,
     /// Attaches that ended since the last check.
     pub finished_attaches: Vec<AttachResult>,
     /// Number of successful attaches.
@@ -253,7 +259,8 @@ impl ReferenceModel {
     /// Allows new keys for the members whose host has set its clock back by more than WireGuard tolerates.
     pub fn expect_new_keys(&mut self, host: usize, now_ms: u64) {
         for member in self.members.values_mut().filter(|member| member.host == host) {
-            member.may_change_key |= member.has_outdated_key(now_ms);
+            member.needs_new_key |= member.has_outdated_key(now_ms);
+            member.may_change_key |= member.needs_new_key;
         }
     }
 
@@ -318,17 +325,17 @@ impl ReferenceModel {
         lock(&self.observations).joined.remove(label);
     }
 
-    /// Whether a member's address was ever in conflict.
+    /// Whether a member's address has been in conflict since the region was quiet.
     pub fn had_conflict(&self, member: &ExpectedMember) -> bool {
         lock(&self.observations).conflicts.contains_key(&(member.entry.network, member.entry.address))
     }
 
     /// Whether kernels may have had to follow a new key or a conflict of this member.
     pub fn may_be_changing(&self, member: &ExpectedMember) -> bool {
-        member.may_change_key || member.moves > 0 || self.had_conflict(member)
+        member.may_change_key || member.has_moved || self.had_conflict(member)
     }
 
-    /// Calls `check` for every address that ever had a conflict.
+    /// Calls `check` for every address that has had a conflict since then.
     pub fn each_conflict(
         &self,
         mut check: impl FnMut(NetworkId, Ipv4Addr, &Conflict) -> anyhow::Result<()>,
@@ -385,11 +392,27 @@ impl ReferenceModel {
         self.pending.retain(|number, call| call.host() != host || finished.contains(number));
     }
 
-    /// Allows the paths from and to a machine to end.
-    pub(super) fn forget_paths(&mut self, host: usize) {
+    /// Allows the paths to end whose sender and receiver `may_end`.
+    pub fn forget_paths(&mut self, may_end: impl Fn(&ExpectedMember, &ExpectedMember) -> bool) {
         self.paths.retain(|(from, to), _| {
-            [from, to].into_iter().all(|id| self.members.get(id).is_some_and(|member| member.host != host))
+            self.members.get(from).zip(self.members.get(to)).is_some_and(|(from, to)| !may_end(from, to))
         });
+    }
+
+    /// In a quiet region, past conflicts and changes of keys explain nothing any more. `lasting` are the conflicts that
+    /// some view still has.
+    pub(super) fn forget_changes(&mut self, hosts: &[Host], lasting: &BTreeSet<(NetworkId, Ipv4Addr)>) {
+        // The kernel of a host without an agent has not followed them.
+        if self.members.values().any(|member| !hosts[member.host].is_running()) {
+            return;
+        }
+
+        lock(&self.observations).conflicts.retain(|address, _| lasting.contains(address));
+        for member in self.members.values_mut() {
+            member.may_change_key = member.needs_new_key;
+            member.former_key = None;
+            member.has_moved = false;
+        }
     }
 
     /// Marks all members of a machine as ended.
@@ -434,7 +457,7 @@ impl ReferenceModel {
 
     fn attached(
         &mut self,
-        AttachCall { host, request, netns, began }: AttachCall,
+        AttachCall { host, network, request, netns, began }: AttachCall,
         ended: Instant,
         result: Result<Box<Entry>, Error>,
         trace: &Trace,
@@ -455,6 +478,7 @@ impl ReferenceModel {
                 self.new_members.insert(id.clone());
                 // The clock may have jumped during the attach.
                 let latest_clock_ms = entry.key_since_ms;
+                let needs_new_key = latest_clock_ms > hosts[host].clock.now_ms() + REKEY_AFTER_MS;
                 let member = ExpectedMember {
                     host,
                     entry: *entry,
@@ -464,8 +488,10 @@ impl ReferenceModel {
                     requested_at: began,
                     attached_at: Instant::now(),
                     moves: 0,
+                    has_moved: false,
                     latest_clock_ms,
-                    may_change_key: latest_clock_ms > hosts[host].clock.now_ms() + REKEY_AFTER_MS,
+                    needs_new_key,
+                    may_change_key: needs_new_key,
                     key_changes: 0,
                     leaving: false,
                 };
@@ -475,7 +501,7 @@ impl ReferenceModel {
             }
             Err(error) => {
                 trace.add(format_args!("{label} failed an attach: {error}"));
-                self.failed_attaches.push((host, error, took));
+                self.failed_attaches.push(network);
             }
         }
     }

@@ -15,7 +15,7 @@ impl Cluster {
     /// Revokes a host with the region's CA, and publishes the revocation through the agent on host `by`.
     pub async fn revoke(&mut self, by: usize, host: usize) -> anyhow::Result<()> {
         running_agent(&mut self.hosts, host)?.calls.abort_all();
-        self.settings.lose_disk();
+        self.settings.lose_disk(host);
         let revoked = self.hosts[host].agent.take();
         self.model.agent_ended(host);
         self.hosts[host].agent_ended(HostState::Destroyed(Instant::now()));

@@ -68,7 +68,7 @@ pub fn toggle_drain(cluster: &mut Cluster, host: usize, member: &MemberId) -> an
     let settings = cluster.settings.clone();
     let setting = Setting::Drained(member.clone());
     let drains = !entry.discovery.drained;
-    settings.ask(&setting, SettingValue::Flag(drains));
+    settings.ask(host, &setting, SettingValue::Flag(drains));
 
     cluster.call(host, async move {
         let containers = [vec![entry.clone()]];
@@ -97,7 +97,7 @@ pub fn set_health(
     let handle = cluster.features(host)?.handle.clone();
     let settings = cluster.settings.clone();
     let setting = Setting::Unhealthy(member.clone());
-    settings.ask(&setting, SettingValue::Flag(!is_healthy));
+    settings.ask(host, &setting, SettingValue::Flag(!is_healthy));
 
     cluster.call(host, async move {
         let item = ItemId::Member(member.clone());

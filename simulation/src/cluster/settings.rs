@@ -39,6 +39,8 @@ struct SettingHistory {
     settled: SettingValue,
     asked: Vec<SettingValue>,
     has_succeeded: bool,
+    /// The machines that got the calls.
+    callers: BTreeSet<usize>,
     may_be_lost: bool,
 }
 
@@ -47,13 +49,16 @@ struct SettingHistory {
 pub struct Settings(Arc<Mutex<BTreeMap<Setting, SettingHistory>>>);
 
 impl Settings {
-    /// Notes the start of a call. Even one that fails may take effect.
-    pub fn ask(&self, setting: &Setting, value: SettingValue) {
+    /// Notes the start of a call on a machine. Even one that fails may take effect.
+    pub fn ask(&self, host: usize, setting: &Setting, value: SettingValue) {
         let initial = match value {
             SettingValue::Flag(_) => SettingValue::Flag(false),
             SettingValue::Mode(_) => SettingValue::Mode(RuleMode::Off),
         };
-        self.0.lock().entry(setting.clone()).or_insert(SettingHistory::of(initial)).asked.push(value);
+        let mut all = self.0.lock();
+        let history = all.entry(setting.clone()).or_insert(SettingHistory::of(initial));
+        history.asked.push(value);
+        history.callers.insert(host);
     }
 
     /// Notes that a call has succeeded. Returns whether it was the only one since the region was quiet.
@@ -64,16 +69,25 @@ impl Settings {
         history.asked.len() == 1
     }
 
-    /// Notes the loss of a disk or of its files, which may have had the only copy of a change.
-    pub fn lose_disk(&self) {
+    /// Notes the loss of a machine's disk or entries, which may have had the only copy of a change that was made there.
+    pub fn lose_disk(&self, host: usize) {
         for history in self.0.lock().values_mut() {
-            history.may_be_lost = true;
+            history.may_be_lost |= history.callers.contains(&host);
+        }
+    }
+
+    /// The same for only its rules.
+    pub fn lose_rules(&self, host: usize) {
+        for (setting, history) in self.0.lock().iter_mut() {
+            if matches!(setting, Setting::Rule(..) | Setting::Mode(_)) {
+                history.may_be_lost |= history.callers.contains(&host);
+            }
         }
     }
 
     /// Notes that a network's lost rules are replaced by rules that allow nothing.
-    pub fn close(&self, network: NetworkId) {
-        self.ask(&Setting::Mode(network), SettingValue::Mode(RuleMode::Enforce));
+    pub fn close(&self, host: usize, network: NetworkId) {
+        self.ask(host, &Setting::Mode(network), SettingValue::Mode(RuleMode::Enforce));
         for (setting, history) in self.0.lock().iter_mut() {
             if matches!(setting, Setting::Rule(of, _) if *of == network) {
                 history.asked.push(SettingValue::Flag(false));
@@ -102,6 +116,12 @@ impl Settings {
 
 impl SettingHistory {
     fn of(settled: SettingValue) -> SettingHistory {
-        SettingHistory { settled, asked: Vec::new(), has_succeeded: false, may_be_lost: false }
+        SettingHistory {
+            settled,
+            asked: Vec::new(),
+            has_succeeded: false,
+            callers: BTreeSet::new(),
+            may_be_lost: false,
+        }
     }
 }

@@ -48,7 +48,7 @@ pub fn edit_rules(
     }
     let settings = cluster.settings.clone();
     for (setting, value) in &changes {
-        settings.ask(setting, *value);
+        settings.ask(host, setting, *value);
     }
 
     cluster.call(host, async move {
@@ -65,7 +65,7 @@ pub fn set_balance(cluster: &mut Cluster, host: usize, network: NetworkId, on: b
     let features = cluster.features(host)?;
     let change = NetworkChange { balance: Some(on), ..NetworkChange::default() };
     let settings = cluster.settings.clone();
-    settings.ask(&Setting::Balance(network), SettingValue::Flag(on));
+    settings.ask(host, &Setting::Balance(network), SettingValue::Flag(on));
 
     cluster.call(host, async move {
         if features.networks.update(network.into(), change).await.is_ok() {
@@ -87,7 +87,7 @@ pub fn lose_rules(cluster: &mut Cluster, host: usize, loss: RulesLoss) -> anyhow
         cluster.known_rules.by_version.insert((host, policy.network, policy.version()), policy.clone());
         cluster.known_rules.before_loss.insert((host, policy.network), policy.version());
     }
-    cluster.settings.lose_disk();
+    cluster.settings.lose_rules(host);
     match loss {
         RulesLoss::Damage(count) => files.into_iter().take(count).for_each(|file| store.damage(file)),
         RulesLoss::Delete(count) => files.iter().take(count).for_each(|file| store.delete(file)),
@@ -108,7 +108,7 @@ pub fn replace_lost_rules(cluster: &mut Cluster) -> anyhow::Result<()> {
         return Ok(());
     };
     cluster.trace.add(format_args!("the lost rules of {network} are replaced on host {host}"));
-    cluster.settings.close(network);
+    cluster.settings.close(host, network);
     edit_rules(cluster, host, network, PolicyEdit { replaces: true, ..PolicyEdit::default() })
 }
 

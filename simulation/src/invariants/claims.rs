@@ -41,6 +41,7 @@ pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
     for id in std::mem::take(&mut cluster.model.new_members) {
         let Some(new) = cluster.model.members.get(&id) else { continue };
         if !was_undisturbed(cluster, new.requested_at) {
+            check_own_addresses(cluster, &id, new)?;
             continue;
         }
         for (other_id, other) in &cluster.model.members {
@@ -54,6 +55,19 @@ pub fn check_new_members(cluster: &mut Cluster) -> anyhow::Result<()> {
         // Cool-down does not apply if the caller chose the address, although cached DNS answers may still point to it.
         let is_allowed = new.chosen_address.is_some() || may_be_full(cluster, new);
         ensure!(!cools_down || is_allowed, "{id} got {address} during its cool-down");
+    }
+    Ok(())
+}
+
+/// No fault of the network hides a host's own members from it.
+fn check_own_addresses(cluster: &Cluster, id: &MemberId, new: &ExpectedMember) -> anyhow::Result<()> {
+    let host = &cluster.hosts[new.host];
+    let Some(state) = host.agent_state().filter(|_| host.state_lost_at.is_none()) else { return Ok(()) };
+    let Some(entry) = state.journal.get(id) else { return Ok(()) };
+
+    let mut others = state.journal.live_in(entry.network).filter(|other| other.member != *id);
+    if let Some(other) = others.find(|other| other.address == entry.address) {
+        bail!("{} belongs to {id} and {}, both on {}", entry.address, other.member, host.label());
     }
     Ok(())
 }
@@ -93,12 +107,16 @@ fn check_distinct(
     Ok(())
 }
 
-/// Whether a network may have had no free address. Counts everything that was ever claimed there.
+/// Whether a network may have had no free address. Counts everything that was ever claimed there, and may be claimed now.
 fn may_be_full(cluster: &Cluster, new: &ExpectedMember) -> bool {
-    let (network, model) = (new.entry.network, &cluster.model);
-    let live = model.members.values().filter(|member| member.entry.network == network).count();
-    let ended = model.ended.iter().filter(|ended| ended.member.entry.network == network).count();
-    live + ended + model.failed_attaches.len() >= new.entry.claim.subnet.hosts().count()
+    let model = &cluster.model;
+    let network = new.entry.network;
+    let members = model.members.values().chain(model.ended.iter().map(|ended| &ended.member));
+    let entries = members.map(|member| &member.entry).filter(|entry| entry.network == network);
+    let known = BTreeSet::from_iter(entries.map(|entry| entry.address)).len();
+
+    let failed = model.failed_attaches.iter().filter(|of| **of == network).count();
+    known + failed + model.pending_attaches().len() >= new.entry.claim.subnet.hosts().count()
 }
 
 /// At least one of the members in a conflict keeps the address. Conflicts are not tracked in large regions.

@@ -60,9 +60,8 @@ pub fn check_plan(host: &Host, state: &AgentState, ledger: &Ledger) -> anyhow::R
 /// expected entries are derived from the records, not from the projection.
 pub fn check_entries(cluster: &Cluster) -> anyhow::Result<()> {
     check_each_agent(cluster, |(), _, host, state| {
-        if state.view.stale || state.view.seeds_unreachable {
-            return Ok(());
-        }
+        // An agent removes nothing on the word of an outdated view.
+        let may_have_more = state.view.stale || state.view.seeds_unreachable;
         let kernel = host.kernel.state();
         let networks: BTreeSet<NetworkId> =
             kernel.networks.keys().filter_map(|name| name.parse().ok()).collect();
@@ -77,7 +76,7 @@ pub fn check_entries(cluster: &Cluster) -> anyhow::Result<()> {
         }
         kernel.networks.iter().try_for_each(|(name, network)| {
             let members = name.parse().ok().and_then(|network: NetworkId| members.get(&network));
-            check_network(host, network, members.map_or(&[], Vec::as_slice))
+            check_network(host, network, members.map_or(&[], Vec::as_slice), may_have_more)
         })
     })
 }
@@ -86,6 +85,7 @@ fn check_network(
     host: &Host,
     network: &ObservedNetwork,
     members: &[(LiveMember<'_>, Option<Vtep>)],
+    may_have_more: bool,
 ) -> anyhow::Result<()> {
     let key = |member: &LiveMember<'_>| PublicKey(member.record.key.0);
     let mac = |member: &LiveMember<'_>| projection::mac(member.host, member.id);
@@ -95,10 +95,17 @@ fn check_network(
     let linked: BTreeSet<_> =
         remote.filter(|(_, vtep)| vtep.is_none()).map(|(member, _)| mac(member)).collect();
     if let Some(fabric) = &network.fabric {
-        ensure!(fabric.fdb == fdb, "the FDB has {:?}, expected {fdb:?}", fabric.fdb);
+        ensure!(
+            has_entries(&fabric.fdb, &fdb, may_have_more),
+            "the FDB has {:?}, expected {fdb:?}",
+            fabric.fdb
+        );
         let found: BTreeSet<_> =
             fabric.local_fdb.iter().filter(|(_, port)| *port == TAP).map(|(mac, _)| *mac).collect();
-        ensure!(found == linked, "the TAP device gets the frames for {found:?}, expected {linked:?}");
+        ensure!(
+            found == linked || may_have_more && found.is_superset(&linked),
+            "the TAP device gets the frames for {found:?}, expected {linked:?}"
+        );
     }
     for (id, observed) in &network.members {
         let others = || members.iter().map(|(member, _)| member).filter(|member| member.id.as_str() != id);
@@ -111,7 +118,7 @@ fn check_network(
         if let Some(interface) = observed.container.as_ref().and_then(|inside| inside.interface.as_ref()) {
             let peers: BTreeMap<_, _> = others().map(peer).collect();
             ensure!(
-                interface.peers.iter().eq(&peers),
+                has_entries(interface.peers.iter(), &peers, may_have_more),
                 "{id} has the peers {:?}, expected {peers:?}",
                 interface.peers
             );
@@ -119,7 +126,7 @@ fn check_network(
         if let Some(binding) = &observed.binding {
             let neighbours = others().map(|member| (member.record.address, mac(member))).collect();
             ensure!(
-                binding.neighbours == neighbours,
+                has_entries(&binding.neighbours, &neighbours, may_have_more),
                 "{id} has the neighbours {:?}, expected {neighbours:?}",
                 binding.neighbours
             );
@@ -128,8 +135,18 @@ fn check_network(
     Ok(())
 }
 
-/// No FDB entry differs from the address of its host in the view at two checks in a row. A quiet region is too late to
-/// look: by then, the probes that the old address has lost have made the agent compute its entries again.
+fn has_entries<'e, K: Ord + 'e, V: PartialEq + 'e>(
+    found: impl IntoIterator<Item = (&'e K, &'e V)>,
+    expected: &BTreeMap<K, V>,
+    may_have_more: bool,
+) -> bool {
+    let found = BTreeMap::from_iter(found);
+    (may_have_more || found.len() == expected.len())
+        && expected.iter().all(|(key, value)| found.get(key) == Some(&value))
+}
+
+/// No FDB entry differs from the address of its host in the view at two checks in a row. A quiet region may be too late to
+/// look: lost probes, like any other change of that host, make the agent compute the entry again.
 pub fn check_endpoints(cluster: &mut Cluster) -> anyhow::Result<()> {
     let mut misdirected = BTreeSet::new();
     for (number, host, state) in cluster.agents() {

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use gossip::id::HostId;
+use gossip::liveness::Liveness;
 use gossip::view::RecordSource;
 use node::agent::AgentState;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Host, HostState, SEEDS, SMALL_REGION};
+use crate::cluster::{AnnouncedStop, Cluster, Host, HostState, SEEDS, SMALL_REGION};
 use crate::oracle::{Reach, reach};
 
 /// How long other hosts may take to see a host as up after it joins or a link is restored. They contact it at random,
@@ -32,7 +33,15 @@ pub fn update_hosts(cluster: &mut Cluster) {
     let seeds = cluster.hosts.iter().take(SEEDS.into()).filter(|seed| is_in(seed));
     let seeded = seeds.filter_map(|seed| seed.joined).min();
     let discovery_time = discovery_time(cluster);
+    let is_calm = cluster.conditions.are_normal() && !cluster.conditions.were_lossy_within(discovery_time);
     for host in &mut cluster.hosts {
+        if let HostState::Stopped(at) = host.state
+            && is_calm
+            && at.elapsed() >= cluster.interval
+            && cluster.conditions.last_change() < Some(at)
+        {
+            host.announced_stop = Some(AnnouncedStop { at, calm_since: cluster.conditions.last_change() });
+        }
         host.has_duplicate = machines.get(&host.id).is_some_and(|machines| *machines > 1);
         host.joined = is_in(host).then(|| host.joined.unwrap_or_else(Instant::now));
         // A join ends the restart window only for the hosts that hear of it.
@@ -53,15 +62,28 @@ pub fn update_contacts(cluster: &mut Cluster) {
     let hosts = cluster.hosts.len();
     let observers = 0..hosts.min(SMALL_REGION);
     let pairs = observers.flat_map(|observer| (0..hosts).map(move |other| (observer, other)));
+    if hosts <= SMALL_REGION {
+        let met =
+            Vec::from_iter(pairs.clone().filter(|(a, b)| hears(cluster, *a, *b) && hears(cluster, *b, *a)));
+        cluster.met_at.extend(met.into_iter().map(|pair| (pair, Instant::now())));
+    }
+
     let in_contact: Vec<(usize, usize)> = pairs.filter(|(a, b)| must_know(cluster, *a, *b)).collect();
     cluster.last_contact.extend(in_contact.into_iter().map(|pair| (pair, Instant::now())));
 }
 
+/// Whether `observer` has the records of the running agent of `other`, and takes it for alive.
+fn hears(cluster: &Cluster, observer: usize, other: usize) -> bool {
+    let observed = &cluster.hosts[other];
+    let Some(own) = observed.agent_state() else { return false };
+    let Some(state) = cluster.hosts[observer].agent_state() else { return false };
+    let seen = state.view.hosts.get(&observed.id);
+    seen.is_some_and(|seen| seen.generation == own.generation && seen.liveness == Liveness::Alive)
+}
+
 /// Two hosts that are connected see each other as up, whatever happens to others.
 pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
-    if cluster.conditions.were_lossy_within(discovery_time(cluster)) {
-        return Ok(());
-    }
+    let was_lossy = cluster.conditions.were_lossy_within(discovery_time(cluster));
     for (observer, host, state) in cluster.agents() {
         ensure!(
             state.view.isolated || !looks_cut_off(&state),
@@ -73,7 +95,7 @@ pub fn check_live_hosts(cluster: &Cluster) -> anyhow::Result<()> {
                 let is_up = state.view.hosts.get(&other.id).is_some_and(|seen| seen.liveness.is_up());
                 ensure!(is_up, "{} has given {} up within its restart window", host.label(), other.label());
             }
-            if !must_know(cluster, observer, number) {
+            if was_lossy || !must_know(cluster, observer, number) {
                 continue;
             }
             let liveness = state.view.hosts.get(&other.id).map(|seen| seen.liveness);
@@ -99,10 +121,15 @@ fn must_expect_back(cluster: &Cluster, observer: usize, other: usize) -> bool {
     let HostState::Stopped(at) = stopped.state else { return false };
     let Some(&contact) = cluster.last_contact.get(&(observer, other)) else { return false };
 
+    // Once the news has spread, the network may fail.
+    let is_calm = cluster.conditions.are_normal() && cluster.conditions.last_change() < Some(contact);
+    let was_lossy = cluster.conditions.were_lossy_within(discovery_time(cluster));
+    let has_spread =
+        stopped.announced_stop.is_some_and(|stop| stop.at == at && stop.calm_since < Some(contact));
+
     let was_heard = stopped.starts.last().max(stopped.resumed_at.as_ref()) < Some(&contact)
         && cluster.hosts[observer].joined.is_some_and(|joined| joined <= contact)
-        && cluster.conditions.are_normal()
-        && cluster.conditions.last_change() < Some(contact);
+        && (is_calm && !was_lossy || has_spread);
     was_heard
         && !stopped.has_duplicate
         && at.elapsed() + cluster.interval < cluster.timings.restart_window_max
@@ -119,18 +146,20 @@ fn must_know(cluster: &Cluster, observer: usize, other: usize) -> bool {
     if observer == other || observing.has_duplicate || observed.has_duplicate {
         return false;
     }
-    // Two hosts that were never in contact cannot find each other while both are disconnected from the seeds.
-    let have_met = observing.knows_region && observed.knows_region;
     let (Some(connected), Some(here), Some(there)) =
         (cluster.conditions.link_since(observer, other), observing.joined, observed.joined)
     else {
         return false;
     };
     let since = connected.max(Some(here)).max(Some(there));
+
+    // Two hosts that were never in contact cannot find each other while both are disconnected from the seeds.
+    let met_at = cluster.met_at.get(&(observer, other));
+    let have_met = observing.knows_region && observed.knows_region || met_at >= Some(&here.max(there));
     have_met && since.is_some_and(|at| at.elapsed() >= discovery_time(cluster))
 }
 
-/// After the detection time, no agent sees a crashed host as up. Isolated agents are exempt.
+/// After the detection time, no agent sees a crashed host as up.
 pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
     let running: BTreeSet<&HostId> =
         cluster.hosts.iter().filter(|host| host.is_running()).map(|host| &host.id).collect();
@@ -152,7 +181,7 @@ pub fn check_dead_hosts(cluster: &Cluster) -> anyhow::Result<()> {
             let spread = if cluster.conditions.are_normal() { 4 } else { 10 } * cluster.interval;
             let limit = if is_irregular { 2 } else { 1 } * cluster.timings.detection + spread;
             let is_overdue = Some(dead_since).max(since).is_some_and(|at| at + limit < Instant::now());
-            if !is_overdue || is_isolated(cluster, observer) {
+            if !is_overdue {
                 continue;
             }
             let is_up = state.view.hosts.get(&other.id).is_some_and(|seen| seen.liveness.is_up());
@@ -200,11 +229,12 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         let mut revoked = cluster.hosts.iter().filter(|other| other.revoked_at.is_some());
         ensure!(!revoked.any(|other| view.hosts.contains_key(&other.id)), "{label} lists a revoked host");
         ensure!(view.complete, "{label} has an incomplete view");
-        // Allow a stale view if it contains a dead host, whose records may exist only on this agent's disk.
-        let knows_dead_host = view.hosts.values().any(|other| !other.liveness.is_up());
-        let from_disk = view.hosts.iter().find(|(_, other)| other.source == RecordSource::Disk);
+        // The records of a dead host may exist only on this agent's disk.
+        let mut saved = view.hosts.iter().filter(|(_, other)| other.source == RecordSource::Disk);
+        ensure!(!view.stale || saved.clone().next().is_some(), "{label} has a stale view without a reason");
+        let from_disk = saved.find(|(_, other)| other.liveness.is_up());
         let from_disk = from_disk.map(|(id, other)| (id.as_str(), other.generation, other.version));
-        ensure!(!view.stale || knows_dead_host, "{label} has stale records from disk: {from_disk:?}");
+        ensure!(!view.stale || from_disk.is_none(), "{label} has stale records from disk: {from_disk:?}");
         ensure!(view.duplicate_host.is_none(), "{label} has detected a duplicate of itself");
         let is_alone = agents.len() == 1;
         ensure!(!view.isolated || is_alone, "{label} is isolated");
@@ -215,11 +245,7 @@ pub fn check_all_known(cluster: &Cluster) -> anyhow::Result<()> {
         for other in &cluster.hosts {
             let has_crashed = matches!(other.state, HostState::Crashed(_));
             let is_dead = has_crashed && !agents.iter().any(|(_, running, _)| running.id == other.id);
-            ensure!(
-                !is_dead || !is_up(other) || is_alone,
-                "{label} sees the dead host {} as up",
-                other.label()
-            );
+            ensure!(!is_dead || !is_up(other), "{label} sees the dead host {} as up", other.label());
         }
     }
     Ok(())

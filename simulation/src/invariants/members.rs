@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use gossip::View;
 use gossip::id::MemberId;
+use gossip::liveness::Liveness;
 use gossip::record::MemberState;
 use netplumb::observed::Observed;
 use netplumb::state::PublicKey;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use super::claims::undisturbed_since;
 use super::liveness::is_isolated;
-use crate::cluster::{Cluster, ExpectedMember, Host, KernelPart};
+use crate::cluster::{Cluster, ExpectedMember, KernelPart, REKEY_AFTER_MS};
 use crate::oracle::{address_holders, are_equal};
 
 /// How long an agent may take after its join to recover a lost state directory from the region.
@@ -47,6 +48,10 @@ pub fn check_moves(cluster: &mut Cluster) -> anyhow::Result<()> {
         ensure!(!is_undisturbed, "{id} on {host} moved from {old_address} to {address}");
         (member.entry.address, member.entry.ordinal) = (address, ordinal);
         member.moves += 1;
+        member.has_moved = true;
+        if address != old_address {
+            cluster.model.forget_paths(|from, to| from.entry.member == id || to.entry.member == id);
+        }
     }
     Ok(())
 }
@@ -65,8 +70,25 @@ pub fn check_keys(cluster: &mut Cluster) -> anyhow::Result<()> {
             );
             member.former_key = Some(std::mem::replace(&mut member.entry.public_key, key));
             member.latest_clock_ms = entry.key_since_ms;
+            member.needs_new_key = member.has_outdated_key(cluster.hosts[member.host].clock.now_ms());
             member.key_changes += 1;
         }
+    }
+    Ok(())
+}
+
+/// Checks that no member has kept a key that was made far ahead of its host's clock, because peers may ignore its handshakes.
+/// A host that is down holds up the new keys of its networks.
+pub fn check_new_keys(cluster: &Cluster) -> anyhow::Result<()> {
+    for (id, member) in &cluster.model.members {
+        let host = &cluster.hosts[member.host];
+        let Some(state) = host.agent_state() else { continue };
+        let Some(entry) = state.journal.get(id) else { continue };
+
+        let mut peers = state.view.members_in(entry.network);
+        let is_held_up = peers.any(|(peer, ..)| state.view.hosts[peer].liveness != Liveness::Alive);
+        let is_outdated = entry.key_since_ms > host.clock.now_ms() + REKEY_AFTER_MS;
+        ensure!(!is_outdated || is_held_up, "{id} on {} keeps a key from the future", host.label());
     }
     Ok(())
 }
@@ -79,23 +101,25 @@ pub fn check_local_members(cluster: &Cluster) -> anyhow::Result<()> {
     }
     for (number, members) in by_host {
         let host = &cluster.hosts[number];
-        if !is_recovering(cluster, number) {
-            check_host(cluster, host, &members).with_context(|| host.label())?;
-        }
+        check_host(cluster, number, &members).with_context(|| host.label())?;
     }
     Ok(())
 }
 
 fn check_host(
     cluster: &Cluster,
-    host: &Host,
+    number: usize,
     members: &[(&MemberId, &ExpectedMember)],
 ) -> anyhow::Result<()> {
+    let host = &cluster.hosts[number];
+    let is_recovering = is_recovering(cluster, number);
     let (state, kernel) = (host.agent_state(), host.kernel.state());
     let has_drifted = host.may_have_drifted(KernelPart::Interfaces, Instant::now());
     let lags = host.kernel_may_lag(Instant::now());
     for (id, member) in members {
-        let entry = state.as_ref().map(|state| journal_entry(state, id, member)).transpose()?;
+        // A member whose entry is lost keeps its kernel objects, from which it is recovered.
+        let knowing = state.as_ref().filter(|state| !is_recovering || state.journal.get(id).is_some());
+        let entry = knowing.map(|state| journal_entry(state, id, member)).transpose()?;
         let former_key = host.kernel.former_key(&member.entry.network.to_string(), id.as_str());
         let Err(missing) = check_kernel(&kernel, id, member, former_key) else { continue };
         // A member that lost a conflict has no kernel objects until it gets a new address.
@@ -163,7 +187,10 @@ pub fn check_journals(cluster: &Cluster) -> anyhow::Result<()> {
         // On a full disk, the agent deletes the entry of a released member instead of writing it, and cannot create the
         // file of former addresses.
         let may_be_missing = |item: &Item| match item {
-            Item::Member(entry) => host.disk_was_full && entry.state == MemberState::Released,
+            Item::Member(entry) => {
+                entry.state == MemberState::Released
+                    && (host.disk_is_full || host.unwritten_members.contains(&entry.member))
+            }
             item => host.disk_is_full && matches!(item, Item::Host(ItemFile::FORMER_ADDRESSES, _)),
         };
         writes.retain(|id, item| !item.as_ref().is_some_and(may_be_missing) || stored.contains_key(id));

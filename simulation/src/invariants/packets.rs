@@ -193,7 +193,7 @@ fn members_by_network(cluster: &Cluster) -> BTreeMap<NetworkId, Vec<(&MemberId, 
 /// Whether all of a member's objects must currently exist.
 fn is_steady(cluster: &Cluster, member: &ExpectedMember) -> bool {
     let host = &cluster.hosts[member.host];
-    !member.leaving && member.moves == 0 && !host.may_have_drifted(KernelPart::Paths, Instant::now())
+    !member.leaving && !host.may_have_drifted(KernelPart::Paths, Instant::now())
 }
 
 /// Whether the receiver's host may have expired for the sender's, or a clone of either may have published incorrect records.
@@ -201,7 +201,7 @@ fn may_have_expired(cluster: &Cluster, sender: &ExpectedMember, receiver: &Expec
     let host = sender.host;
     let other = receiver.host;
     let names = [&cluster.hosts[host].id, &cluster.hosts[other].id];
-    let is_cloned = cluster.hosts.iter().any(|clone| clone.is_clone && names.contains(&&clone.id));
+    let is_cloned = cluster.hosts.iter().any(|clone| names.iter().any(|name| clone.may_impersonate(name)));
     let contact = cluster.last_contact.get(&(host, other));
     is_cloned
         || host != other

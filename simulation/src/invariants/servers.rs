@@ -24,21 +24,20 @@ pub fn check_starts(cluster: &Cluster) -> anyhow::Result<()> {
             .hosts
             .get(&host.id)
             .and_then(|own| own.records.members.get(&(entry.network, id.clone())));
-        let Some(record) =
-            own.filter(|record| record.state == MemberState::Ready && since <= member.requested_at)
-        else {
+        let Some(record) = own.filter(|record| record.state == MemberState::Ready) else {
             continue;
         };
         let is_silent =
             host.kernel.with_sockets(&entry.netns, |sockets| sockets.listeners.is_empty()).unwrap_or(false);
         let must_wait = is_silent
+            && since <= member.requested_at
             && entry.discovery.stable
             && !record.discovery.drained
             && !record.discovery.unhealthy
             && member.requested_at.elapsed() < PATIENCE;
         ensure!(record.discovery.starting || !must_wait, "{id} is not starting, but does not listen");
         ensure!(
-            !record.discovery.starting || member.attached_at.elapsed() < PATIENCE + LATE,
+            !record.discovery.starting || since.max(member.attached_at + PATIENCE).elapsed() < LATE,
             "{id} is still starting"
         );
     }
@@ -75,8 +74,7 @@ pub fn check_open_connections(cluster: &mut Cluster) -> anyhow::Result<()> {
             .hosts
             .get(&cluster.hosts[server.host].id)
             .is_some_and(|of| of.liveness != Liveness::Expired);
-        let has_clone =
-            cluster.hosts.iter().any(|host| host.is_clone && host.id == cluster.hosts[server.host].id);
+        let has_clone = cluster.hosts.iter().any(|host| host.may_impersonate(&cluster.hosts[server.host].id));
         if !is_known || has_clone || server.leaving || server.entry.address != *address {
             ended.push(id.clone());
             continue;

@@ -41,6 +41,7 @@ planted! {
     NoConflictWithoutFaults {
         an_address_change_without_a_fault: "moved from",
         an_address_of_two_members: "belongs to",
+        an_address_twice_on_a_host_that_is_cut_off: "both on host-0",
     }
     OneHolder {
         a_conflict_in_which_all_members_move: "none of",
@@ -51,6 +52,8 @@ planted! {
     MembersStay {
         a_lost_member: "the journal has no member",
         a_missing_interface: "no interface",
+        a_missing_interface_beside_other_faults: "no interface",
+        a_needless_key_after_a_rotation: "has the key",
     }
     HeldByLiveMembers { the_record_of_a_former_member: "still has", }
     CallsEnd {
@@ -68,6 +71,7 @@ planted! {
         a_peer_that_is_gone_for_a_moment: "has lost its peer",
         a_path_that_loses_its_fdb_entry: "no longer reaches",
         an_fdb_entry_with_an_old_address: "but knows that host-0 is at",
+        a_key_from_the_future: "keeps a key from the future",
         a_link_that_does_not_return_after_a_restart: "no longer reaches",
     }
     AllHostsKnown { a_host_that_has_not_joined: "host-", }
@@ -136,6 +140,7 @@ planted! {
     }
     SettingsStay {
         a_change_that_is_undone: "not one of",
+        a_change_that_is_lost_with_another_disk: "not one of",
     }
     ChangesArePushed { a_change_that_waits_for_gossip: "has not reached", }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
+use gossip::id::HostId;
 use gossip::record::MemberState;
 use node::agent::AgentState;
 use tokio::time::Instant;
@@ -46,8 +47,14 @@ pub fn check(cluster: &mut Cluster) -> anyhow::Result<()> {
             let since = cluster.misjudged_since.get(&pair).copied().unwrap_or_else(Instant::now);
             let is_remote = host.is_remote() || state.view.hosts[other].is_remote();
             let limit = if is_remote { REMOTE_MISJUDGED_MAX } else { MISJUDGED_MAX };
+            // A link depends on the relays too.
+            let changed_at = if is_remote {
+                Some(cluster.conditions.last_disturbance())
+            } else {
+                last_change_between(cluster, number, other)
+            };
             ensure!(
-                since.max(cluster.conditions.last_disturbance()).elapsed() < limit,
+                changed_at.map_or(since, |at| at.max(since)).elapsed() < limit,
                 "{} takes {other} for {reach:?}, which all packets between them contradict",
                 host.label()
             );
@@ -56,6 +63,17 @@ pub fn check(cluster: &mut Cluster) -> anyhow::Result<()> {
     }
     cluster.misjudged_since = misjudged;
     Ok(())
+}
+
+/// When the way between an agent and a host, or one of their agents, has last changed. The agent may have been right then.
+fn last_change_between(cluster: &Cluster, observer: usize, other: &HostId) -> Option<Instant> {
+    let mut last = cluster.conditions.last_late_delivery();
+    for (number, host) in cluster.hosts.iter().enumerate() {
+        if number == observer || host.id == *other {
+            last = last.max(host.state.since()).max(cluster.conditions.link_changed_at(observer, number));
+        }
+    }
+    last
 }
 
 /// Whether every pair of a local member and one of these servers contradicts `reach`.

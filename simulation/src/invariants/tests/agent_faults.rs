@@ -7,7 +7,7 @@ use gossip::id::{HostId, MemberId, NetworkId};
 use gossip::view::Host;
 use node::agent::AgentState;
 use node::error::{Error, ErrorKind};
-use node::host::model::ItemId;
+use node::host::model::{Entry, ItemId};
 use node::networks::NetworkChange;
 use node::store::Store as _;
 use tokio::time::{Instant, sleep};
@@ -294,6 +294,11 @@ pub async fn an_attach_that_misses_the_disk(mut cluster: Cluster) -> anyhow::Res
 
 pub async fn a_change_that_is_undone(mut cluster: Cluster) -> anyhow::Result<()> {
     use_tables(&mut cluster).await;
+    turn_balance_off(cluster).await
+}
+
+/// The reference model does not learn of this call.
+async fn turn_balance_off(mut cluster: Cluster) -> anyhow::Result<()> {
     let network = member(&mut cluster, 0).entry.network;
     let off = NetworkChange { balance: Some(false), ..NetworkChange::default() };
     cluster.features(1).unwrap().networks.update(network.into(), off).await.unwrap();
@@ -305,4 +310,34 @@ pub async fn a_change_that_waits_for_gossip(cluster: Cluster) -> anyhow::Result<
     // `NetworkConditions` does not learn of this delay.
     cluster.conditions.network.set_slow(cluster.hosts[1].address, Some(Duration::from_millis(200)));
     Runner::new(cluster).run_all([Operation::Detach(0, 0), Operation::Wait(Duration::from_secs(1))]).await
+}
+
+pub async fn a_change_that_is_lost_with_another_disk(mut cluster: Cluster) -> anyhow::Result<()> {
+    use_tables(&mut cluster).await;
+    cluster.settings.lose_disk(REMOTE);
+    turn_balance_off(cluster).await
+}
+
+pub async fn a_key_from_the_future(mut cluster: Cluster) -> anyhow::Result<()> {
+    let _frozen = cluster.falsify(1, |_| ()).await;
+    Runner::new(cluster).run_all([Operation::JumpClock(1, -3600), Operation::Settle]).await
+}
+
+pub async fn a_needless_key_after_a_rotation(cluster: Cluster) -> anyhow::Result<()> {
+    let mut runner = Runner::new(cluster);
+    runner.run_all([Operation::RotateKeys(1), Operation::Settle]).await.unwrap();
+
+    let id = member(&mut runner.cluster, 1).entry.member.clone();
+    runner.cluster.features(1).unwrap().keys.rotate(vec![id]).await;
+    check(&mut runner.cluster)
+}
+
+pub async fn an_address_twice_on_a_host_that_is_cut_off(mut cluster: Cluster) -> anyhow::Result<()> {
+    cluster.cut(0, 1);
+    let first = member(&mut cluster, 0).entry.clone();
+    let second = Entry { member: other_id(), ..first.clone() };
+    let _outdated =
+        cluster.falsify(0, |state| _ = Arc::make_mut(&mut state.journal).members.insert(second)).await;
+    cluster.model.new_members.insert(first.member);
+    check(&mut cluster)
 }

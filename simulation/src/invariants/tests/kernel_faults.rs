@@ -58,6 +58,14 @@ pub async fn a_missing_interface(mut cluster: Cluster) -> anyhow::Result<()> {
     check(&mut cluster)
 }
 
+/// Neither fault can remove an interface.
+pub async fn a_missing_interface_beside_other_faults(cluster: Cluster) -> anyhow::Result<()> {
+    let mut runner = Runner::new(cluster);
+    let faults = [Operation::ChangeKernel(1, KernelFault::RemoveFdbEntries), Operation::FailKernelOps(1, 1)];
+    runner.run_all(faults).await.unwrap();
+    a_missing_interface(runner.cluster).await
+}
+
 pub async fn a_path_that_loses_its_fdb_entry(mut cluster: Cluster) -> anyhow::Result<()> {
     edit_network(&cluster, |network| network.fabric.as_mut().unwrap().fdb.clear());
     check(&mut cluster)
