@@ -16,6 +16,7 @@ use node::host::projection::StableName;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, HostState, KernelPart, Origin};
+use crate::oracle::address_holders;
 
 /// The ports in rules.
 pub const PORTS: RangeInclusive<u16> = 1..=2;
@@ -221,13 +222,23 @@ pub fn check_complete(cluster: &Cluster) -> anyhow::Result<()> {
         // A network keeps its balancer after the last labelled container.
         let may_have_one = is_whole || cluster.servers.labelled_networks.contains(&network);
         ensure!(if balancer.is_some() { may_have_one } else { !is_whole }, "its balancer is {balancer:?}");
+        let avoided = on_bad_lines(cluster, member.host, network);
         for ((_, stable), expected) in expected.iter().filter(|((of, _), _)| *of == network) {
             let found = balancer.and_then(|balancer| balancer.destinations.get(stable));
             let found = BTreeSet::from_iter(found.into_iter().flatten().map(|to| to.address));
-            ensure!(found == *expected, "{stable} leads to {found:?}, not to {expected:?}");
+            let avoids_some = found == expected - &avoided && 2 * found.len() >= expected.len();
+            ensure!(found == *expected || avoids_some, "{stable} leads to {found:?}, not to {expected:?}");
         }
         Ok(())
     })
+}
+
+/// The addresses of a network on the hosts whose lines an agent takes for bad. That outlasts the fault, by design.
+fn on_bad_lines(cluster: &Cluster, observer: usize, network: NetworkId) -> BTreeSet<Ipv4Addr> {
+    let Some(state) = cluster.hosts[observer].agent_state() else { return BTreeSet::new() };
+    let holders = address_holders(&state.view, |of| *of == network).into_values();
+    let avoided = holders.filter(|holder| state.view.hosts[holder.host].has_bad_line());
+    avoided.map(|holder| holder.record.address).collect()
 }
 
 /// The destinations of each stable address that has members. None is drained, and none is starting or unhealthy
