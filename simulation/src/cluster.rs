@@ -5,7 +5,6 @@ mod byzantine_host;
 mod faulty_agent;
 mod faulty_wire;
 mod host;
-mod kernel_damage;
 mod kernel_log;
 pub mod machines;
 pub mod name_servers;
@@ -42,8 +41,7 @@ use node::store::MemoryStore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub use host::{AnnouncedStop, Choice, Host, HostState, SEEDS, address_of, sent_bytes};
-pub use kernel_damage::KernelPart;
+pub use host::{AnnouncedStop, Choice, Host, HostState, KernelPart, SEEDS, address_of, sent_bytes};
 pub use kernel_log::{KernelLog, RemovedPeer};
 pub use network_conditions::NetworkConditions;
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! A machine with its agent. Kernel, disk and clock are in memory and outlive the agent.
 
+mod kernel_damage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
@@ -29,7 +31,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::kernel_damage::KernelPart;
+pub use self::kernel_damage::KernelPart;
 use super::kernel_log::KernelLog;
 use super::name_servers::NameServers;
 
@@ -67,7 +69,7 @@ pub struct Host {
     /// The last such stop whose news has had time to spread.
     pub announced_stop: Option<AnnouncedStop>,
     /// When each part of the kernel has last drifted, if the region has not been quiet since.
-    pub(super) drift: BTreeMap<KernelPart, Instant>,
+    drift: BTreeMap<KernelPart, Instant>,
     /// The periods in which the disk was slow: the delay per write, and when the period ended.
     pub(super) slow_disk: Vec<(Duration, Option<Instant>)>,
     /// Whether the disk is full.

@@ -61,7 +61,7 @@ impl Host {
     }
 
     /// Gives an agent that starts or wakes its own time for the repairs that are left. Call it before the state changes.
-    pub(super) fn resume_repairs(&mut self) {
+    pub(in crate::cluster) fn resume_repairs(&mut self) {
         let now = Instant::now();
         for part in Vec::from_iter(self.drift.keys().copied()) {
             if self.may_have_drifted(part, now) {
