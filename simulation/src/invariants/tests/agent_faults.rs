@@ -337,7 +337,7 @@ pub async fn an_address_twice_on_a_host_that_is_cut_off(mut cluster: Cluster) ->
     let first = member(&mut cluster, 0).entry.clone();
     let second = Entry { member: other_id(), ..first.clone() };
     let _outdated =
-        cluster.falsify(0, |state| _ = Arc::make_mut(&mut state.journal).members.insert(second)).await;
+        cluster.falsify(0, |state| Arc::make_mut(&mut state.journal).members.insert(second)).await;
     cluster.model.new_members.insert(first.member);
     check(&mut cluster)
 }
