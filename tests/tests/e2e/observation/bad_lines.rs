@@ -6,24 +6,22 @@ use tests::{Host, Lab, eventually, seconds, want};
 /// Waits until a command succeeds and prints all these texts. On a bad line, one attempt may lose its requests.
 #[track_caller]
 fn prints(host: &Host, command: &str, texts: &[&str]) {
-    let output = eventually(seconds(60), &format!("`{command}` prints {texts:?}"), || {
+    eventually(seconds(60), &format!("`{command}` prints {texts:?}"), || {
         let outcome = host.shell(command);
         let is_complete = texts.iter().all(|text| outcome.stdout.contains(text));
-        want(outcome.code == 0 && is_complete, &outcome).map(|()| outcome.stdout)
+        want(outcome.code == 0 && is_complete, &outcome)
     });
-    println!("{}# {command}\n{output}", host.name());
 }
 
 /// Waits until all hosts answer, and the region's only finding is a warning that begins with this text.
 #[track_caller]
 fn reports_once(host: &Host, start: &str) {
-    let output = eventually(seconds(90), &format!("the only finding is {start:?}"), || {
+    eventually(seconds(90), &format!("the only finding is {start:?}"), || {
         let outcome = host.warren(&["status", "--all", "--check"]);
         let is_only_item =
             outcome.stdout.contains(&format!(" 1. warning on {start}")) && !outcome.stdout.contains(" 2. ");
-        want(outcome.code == 0 && is_only_item, &outcome).map(|()| outcome.stdout)
+        want(outcome.code == 0 && is_only_item, &outcome)
     });
-    println!("{}# warren status --all\n{output}", host.name());
 }
 
 #[test]
@@ -99,7 +97,6 @@ fn a_blocked_network_is_reported_once_and_explained() {
     reports_once(a, "host-a, host-b: no packets pass between host-a and host-b in shop, although");
 
     let explained = a.shell("warren explain client db");
-    println!("{}", explained.stdout);
     assert_eq!(explained.code, 7, "{explained:?}");
     for text in
         ["→ look for a firewall rule that matches the network's VNI", "warning: no packets pass between"]
