@@ -119,7 +119,8 @@ impl<'a> RunningProbe<'a> {
             let mut ping = None;
             if self.tries > 0 || self.probe.has_first_ping {
                 let request = echo::request(self.ping_id, PACKET_BYTES);
-                ping = Some(send_once(Type::RAW, Protocol::ICMPV4, to, &request)?);
+                // A security policy may forbid raw sockets. The datagram still tells whether the tunnel works.
+                ping = send_once(Type::RAW, Protocol::ICMPV4, to, &request).ok();
             }
             self.attempts.push(ProbeAttempt { pair, sent_at, datagram, ping, round_trip: None });
             Ok(())

@@ -266,14 +266,12 @@ impl TunnelProber {
 
         // The pings to a member that has left meanwhile say nothing about its host.
         let has_pair = self.targets.get(&host).is_some_and(|target| target.network_of(&pair).is_some());
-        let replies = replies.filter(|_| has_pair);
-        if let Some(replies) = &replies {
-            let round_trips_ms =
-                Vec::from_iter(replies.iter().map(|reply| reply.map(|time| time.as_millis())));
-            tracing::debug!(%host, ?round_trips_ms, "a burst of pings has ended");
-            self.lines.record_burst(&self.handle.host, &host, replies, Instant::now());
-        }
-        self.schedule.end_burst(&host, replies.is_none() || self.lines.is_under_study(&host));
+        let replies = replies.filter(|_| has_pair).unwrap_or_default();
+        let round_trips_ms = Vec::from_iter(replies.iter().map(|reply| reply.map(|time| time.as_millis())));
+        tracing::debug!(%host, ?round_trips_ms, "a burst of pings has ended");
+
+        self.lines.record_burst(&self.handle.host, &host, &replies, Instant::now());
+        self.schedule.end_burst(&host, self.lines.is_under_study(&host));
         Ok(())
     }
 

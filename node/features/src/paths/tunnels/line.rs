@@ -186,6 +186,8 @@ impl Line {
         let Some(median) = round_trips.get(round_trips.len() / 2).copied() else {
             // Something may drop only pings. If the line is down, the next probe finds that.
             self.rests_until = Some(now + REST);
+            self.ends_in_loss &= self.spell.is_none();
+            self.end_spell_if_steady(now);
             return;
         };
 
@@ -239,12 +241,20 @@ impl Line {
             self.note_fault(burst.at);
         }
 
-        let steady_min = STEADY_MIN * 2_u32.pow(self.relapses);
-        if self.spell.take_if(|spell| burst.at >= spell.last_seen + steady_min).is_some() {
-            self.recovered_at = Some(burst.at);
-        }
+        self.end_spell_if_steady(burst.at);
         if self.spell.is_none() && (burst.is_doubtful() || self.is_watched(burst.at)) {
             self.measure(1);
+        }
+    }
+
+    fn end_spell_if_steady(&mut self, now: Instant) {
+        let steady_min = STEADY_MIN * 2_u32.pow(self.relapses);
+        let Some(ended) = self.spell.take_if(|spell| now >= spell.last_seen + steady_min) else { return };
+
+        self.recovered_at = Some(now);
+        // The loss has caused them, and they would cast doubt on a line that is well again.
+        if ended.fault == LineFault::Loss {
+            self.outages.clear();
         }
     }
 

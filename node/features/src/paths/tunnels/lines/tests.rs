@@ -255,6 +255,18 @@ fn one_bad_line_is_singled_out_in_time_and_stays_so() {
 }
 
 #[test]
+fn heavy_loss_leaves_no_outages_behind() {
+    for seed in 0..SEEDS {
+        let mut region = MeasuredRegion::new(seed, &HOSTS);
+        region.set(&["c"], lossy(0.3));
+        region.run(90);
+        region.set(&["c"], GOOD);
+        region.seconds_until_avoided("c", false);
+        assert_eq!(region.detail("c").outages, 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn the_loss_is_that_of_round_trips() {
     let mut region = MeasuredRegion::new(1, &HOSTS);
     region.set(&["c"], lossy(0.3));
@@ -312,6 +324,16 @@ fn a_line_that_drops_only_pings_is_not_bad_and_gets_few_bursts() {
     region.run(600);
     assert_eq!(region.ever_bad, [].into());
     assert!(region.bursts <= 30, "{}", region.bursts);
+}
+
+#[test]
+fn a_line_that_drops_pings_recovers_from_flapping() {
+    let mut region = MeasuredRegion::new(1, &["b"]);
+    region.set(&["b"], LineCondition { drops_pings: true, ..FLAPPING });
+    region.seconds_until_avoided("b", true);
+
+    region.set(&["b"], LineCondition { drops_pings: true, ..GOOD });
+    assert!(region.seconds_until_avoided("b", false) <= 30);
 }
 
 #[test]
