@@ -60,6 +60,9 @@ fn text(explanation: &Explanation) -> Vec<Line> {
             "no step has failed, but those marked with ? could not be checked".to_owned()
         }
         None => "all steps are ok".to_owned(),
+        Some(kind) if !warnings.is_empty() => {
+            format!("failed at {kind}: the warning may explain that, so fix it first")
+        }
         Some(kind) => format!("failed at {kind}: fix this first; it may explain later failures"),
     };
     lines.push(sum.into());

@@ -61,6 +61,10 @@ impl LineEvidence {
                 step.hint = Some(BLOCKED_BY_VNI.to_owned());
             } else if (is_ping || is_request) && self.bad_line.is_some() {
                 step.hint = Some(LOST_BY_LINE.to_owned());
+                // The search for the largest size has stopped wherever chance made it.
+                if step.step == StepKind::Mtu {
+                    step.detail = "the packets of the full size were lost".to_owned();
+                }
             }
         }
     }

@@ -252,6 +252,7 @@ fn what_a_bad_line_loses_is_not_blamed_on_a_firewall_the_mtu_or_an_agent() {
 
         let step = explanation.steps.iter().find(|step| step.state == StepState::Failed).unwrap();
         assert!(step.hint.as_ref().unwrap().starts_with("the bad line may have lost"), "{step:?}");
+        assert!(!step.detail.contains("do not pass"), "{step:?}");
     }
 }
 
