@@ -15,6 +15,8 @@ use node_state::text::some_names;
 
 /// A line that loses more may be about to be found bad, and so clears neither of its hosts.
 const GOOD_LOSS_MAX: f64 = 0.05;
+/// The same for outages. A single one may have any cause, and counts for two minutes.
+const GOOD_OUTAGES_MAX: u32 = 1;
 
 /// One fault, in place of the findings of all hosts that see it.
 pub(super) struct LineVerdict {
@@ -184,7 +186,8 @@ fn hosts_with_a_good_line(hosts: &[HostFindings]) -> BTreeSet<&HostId> {
     for host in hosts {
         for of in &host.lines {
             let pair = HostPair::new(&host.host, &of.peer);
-            if of.line.fault.is_none() && of.line.outages == 0 && of.line.loss <= GOOD_LOSS_MAX {
+            if of.line.fault.is_none() && of.line.outages <= GOOD_OUTAGES_MAX && of.line.loss <= GOOD_LOSS_MAX
+            {
                 good.insert(pair);
             } else {
                 doubted.insert(pair);

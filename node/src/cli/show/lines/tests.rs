@@ -97,6 +97,13 @@ fn a_line_that_is_not_yet_found_bad_does_not_clear_a_sick_host() {
 }
 
 #[test]
+fn one_earlier_outage_does_not_turn_a_bad_path_into_a_sick_host() {
+    let mut hosts = [host("a", "b", "c"), host("b", "a", "c"), host("c", "", "ab")];
+    hosts[1].lines[1].line.outages = 1;
+    assert_to_do(&hosts, &["a, b: the path between a and b loses"]);
+}
+
+#[test]
 fn two_sick_hosts_are_two_faults() {
     let hosts = [host("a", "vw", "b"), host("b", "vw", "a"), host("v", "abw", ""), host("w", "abv", "")];
     assert_to_do(&hosts, &["a, b, v, w: the line of v is bad", "a, b, v, w: the line of w is bad"]);
