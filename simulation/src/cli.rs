@@ -42,7 +42,8 @@ pub fn main() -> ExitCode {
 }
 
 fn fail(error: &anyhow::Error, code: ExitCode) -> ExitCode {
-    eprintln!("error: {error:#}");
+    // The error may be that the pipe of both outputs is closed, and `eprintln!` would then abort.
+    let _ = writeln!(std::io::stderr(), "error: {error:#}");
     code
 }
 

@@ -67,7 +67,8 @@ impl Words {
         let percent = self.text.strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
         match percent.filter(|percent| (0.0..=100.0).contains(percent)) {
             Some(percent) => Ok(percent / 100.0),
-            None => Err(self.mistake(format!("{:?} is not a share", self.text), r#"write it as "5%""#)),
+            None => Err(self
+                .mistake(format!("{:?} is not a share", self.text), r#"write it as "5%", from 0% to 100%"#)),
         }
     }
 
