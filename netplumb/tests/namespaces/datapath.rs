@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::lab::{Host, Identity, NETWORK, Space, VNI, desired, network, owned_objects, run_at};
 use crate::patience::patience;
 use netplumb::engine::{Framing, open_tun};
+use netplumb::kernel::{PingBurst, ProbePair, TunnelProbe, TunnelReply};
 use netplumb::plan::{Prune, diff};
 use netplumb::reconciler::Outcome;
 use netplumb::state::{Desired, OwnedObjects};
@@ -108,6 +109,43 @@ async fn containers_on_two_hosts_can_ping_and_connect() {
     let (_, from) = listener.accept().unwrap();
     assert_eq!(from.ip(), world.identities[0].address);
     drop(client);
+}
+
+/// Makes the second host drop those of the probes' packets whose number matches, and returns the members to probe.
+fn drop_probes(world: &World, numbers: &str) -> ProbePair {
+    let rule = format!("udp length 114 numgen inc {numbers} drop");
+    let chain = format!("chain in {{ type filter hook input priority 0 ; {rule} ; }}");
+    world.hosts[1].space.run(&format!("nft 'table inet loss {{ {chain} ; }}'"));
+    ProbePair { from: world.identities[0].id.clone(), to: world.identities[1].address }
+}
+
+#[tokio::test]
+async fn a_probe_credits_an_answer_to_its_own_attempt() {
+    let mut world = World::new();
+    world.attach().await;
+    // The datagrams and the pings of two attempts.
+    let pair = drop_probes(&world, "mod 1000 < 4");
+
+    let probe =
+        TunnelProbe { pairs: vec![pair], wireguard_port: None, has_first_ping: true, timeout: TIMEOUT };
+    let replies = world.hosts[0].kernel.probe_tunnels(vec![probe]).await;
+
+    let [TunnelReply::Answered(answer)] = &replies[..] else { panic!("{replies:?}") };
+    assert!(answer.lost_attempts == 2 && answer.has_udp && !answer.is_lossless, "{answer:?}");
+}
+
+#[tokio::test]
+async fn a_burst_tells_which_pings_were_lost() {
+    let mut world = World::new();
+    world.attach().await;
+    let pair = drop_probes(&world, "mod 5 == 0");
+
+    let burst =
+        PingBurst { pair, count: 12, pause: Duration::from_millis(5), timeout: Duration::from_secs(1) };
+    let replies = world.hosts[0].kernel.ping_burst(burst).await.unwrap();
+
+    let lost = Vec::from_iter((0..replies.len()).filter(|number| replies[*number].is_none()));
+    assert_eq!(lost, [0, 5, 10]);
 }
 
 /// The engine splits a packet into at most 128 segments, and the kernel must respect that.

@@ -33,7 +33,6 @@ struct RunningProbe<'a> {
     due: Option<Instant>,
     /// All attempts stay open, so that a late answer counts.
     attempts: Vec<ProbeAttempt<'a>>,
-    ping_id: u16,
     /// It sends first, so its refusal arrives before any other answer.
     to_wireguard: Option<Socket>,
     is_closed: bool,
@@ -45,6 +44,8 @@ struct ProbeAttempt<'a> {
     sent_at: Instant,
     datagram: Option<Socket>,
     ping: Option<Socket>,
+    /// The sockets of earlier attempts get this one's reply too.
+    ping_id: u16,
     round_trip: Option<Duration>,
 }
 
@@ -74,7 +75,6 @@ impl<'a> RunningProbe<'a> {
             tries: 0,
             due: (!probe.pairs.is_empty()).then(Instant::now),
             attempts: Vec::new(),
-            ping_id: rand::random(),
             to_wireguard: None,
             is_closed: false,
         }
@@ -85,7 +85,7 @@ impl<'a> RunningProbe<'a> {
         let Some(due) = self.due else { return };
         let is_due = Instant::now() >= due;
         for attempt in &mut self.attempts {
-            attempt.receive(self.ping_id);
+            attempt.receive();
         }
         self.is_closed = self.to_wireguard.as_ref().is_some_and(is_refused);
 
@@ -116,13 +116,14 @@ impl<'a> RunningProbe<'a> {
 
             let sent_at = Instant::now();
             let datagram = Some(send_once(Type::DGRAM, Protocol::UDP, to, &PAYLOAD)?);
+            let ping_id = rand::random();
             let mut ping = None;
             if self.tries > 0 || self.probe.has_first_ping {
-                let request = echo::request(self.ping_id, PACKET_BYTES);
+                let request = echo::request(ping_id, PACKET_BYTES);
                 // A security policy may forbid raw sockets. The datagram still tells whether the tunnel works.
                 ping = send_once(Type::RAW, Protocol::ICMPV4, to, &request).ok();
             }
-            self.attempts.push(ProbeAttempt { pair, sent_at, datagram, ping, round_trip: None });
+            self.attempts.push(ProbeAttempt { pair, sent_at, datagram, ping, ping_id, round_trip: None });
             Ok(())
         })?
     }
@@ -147,9 +148,9 @@ impl<'a> RunningProbe<'a> {
 }
 
 impl ProbeAttempt<'_> {
-    fn receive(&mut self, ping_id: u16) {
+    fn receive(&mut self) {
         let datagram = self.datagram.take_if(|socket| is_refused(socket));
-        let ping = self.ping.take_if(|socket| has_echo_reply(socket, ping_id));
+        let ping = self.ping.take_if(|socket| has_echo_reply(socket, self.ping_id));
         if datagram.is_some() || ping.is_some() {
             self.round_trip.get_or_insert(self.sent_at.elapsed());
         }
