@@ -65,6 +65,8 @@ pub(super) struct Line {
     out_since: Option<Instant>,
     watched_until: Option<Instant>,
     rests_until: Option<Instant>,
+    /// When a burst last found the line full.
+    full_at: Option<Instant>,
     pub(super) spell: Option<BadSpell>,
     relapses: u32,
     recovered_at: Option<Instant>,
@@ -149,8 +151,9 @@ impl Line {
         let shortest = self.note_round_trip(answer.round_trip);
 
         self.ends_in_loss = false;
-        // A full line loses a few packets in a row by chance.
-        if loss.lost_attempts >= OUTAGE_ATTEMPTS && !is_delayed(answer.round_trip, shortest) {
+        // A full line loses a few packets in a row by chance, and the answer may find its queue drained.
+        let was_full = self.full_at.is_some_and(|at| now < at + MEMORY);
+        if loss.lost_attempts >= OUTAGE_ATTEMPTS && !was_full && !is_delayed(answer.round_trip, shortest) {
             self.begin_outage(now);
         }
         self.end_outage(now);
@@ -212,6 +215,7 @@ impl Line {
             AddedDelay::Steady
         } else {
             self.rests_until = Some(now + REST);
+            self.full_at = Some(now);
             AddedDelay::Varying
         };
         self.add_burst(BurstResult { at: now, count, delay });

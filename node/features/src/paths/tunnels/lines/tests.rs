@@ -337,6 +337,22 @@ fn a_line_that_drops_pings_recovers_from_flapping() {
 }
 
 #[test]
+fn a_full_line_whose_queue_drains_now_and_then_does_not_flap() {
+    let full = LineCondition { loss: 0.22, delay: Duration::from_millis(200), jitter: 0.05, ..GOOD };
+    let mut region = MeasuredRegion::new(1, &HOSTS);
+    region.set(&["b"], full);
+    region.run(30);
+
+    let late =
+        TunnelReply::Answered(TunnelAnswer { lost_attempts: 2, is_lossless: false, ..lossless_answer() });
+    for _ in 0..3 {
+        region.lines.record_probe(&id("b"), &target(1), &late, region.now());
+        region.run(10);
+    }
+    assert_eq!(region.ever_bad, [].into());
+}
+
+#[test]
 fn heavy_loss_on_a_detour_is_avoided() {
     let mut region = MeasuredRegion::new(1, &HOSTS);
     region.set(&["b"], LineCondition { delay: Duration::from_millis(100), ..lossy(0.3) });
