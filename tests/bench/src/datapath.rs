@@ -10,6 +10,7 @@ mod cipher;
 mod flow;
 mod idle;
 mod lines;
+mod metered;
 mod nebula;
 mod observation;
 mod outage;

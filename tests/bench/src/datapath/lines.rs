@@ -1,11 +1,10 @@
-//! A link beside VXLAN on lines that lose, reorder and queue packets, and what an idle remote host sends.
+//! A link beside VXLAN on lines that lose, reorder and queue packets.
 
 use std::io;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use tests::ids::PN;
-use tests::underlay::internet::{Internet, wait_for_path};
+use tests::underlay::internet::Internet;
 use tests::underlay::line::{Line, LineQueue, LineShape};
 use tests::underlay::topology::Nat;
 use tests::wait::pause;
@@ -15,9 +14,8 @@ use super::{TestPath, flow, median, rounds, test_path, use_engine};
 use crate::report::Row;
 
 const UPLOAD_S: u64 = 10;
-const IDLE: Duration = seconds(60);
 /// A line with a round trip of 20 ms.
-const NEAR: LineShape = LineShape { delay_ms: 10, loss: 0.0, late: 0.0, rate: None, mtu: None };
+pub(super) const NEAR: LineShape = LineShape { delay_ms: 10, loss: 0.0, late: 0.0, rate: None, mtu: None };
 
 /// Three hosts upload to a fourth over equal lines: by VXLAN, by a link, and by a link over TCP.
 pub fn measure() -> io::Result<Vec<Row>> {
@@ -130,33 +128,4 @@ fn ping_beside_upload(path: &TestPath, port: u16, streams: u8) -> io::Result<(f6
         let uploading = scope.spawn(|| upload(path, port, streams));
         Ok((ping(&path.from, path.address)?, uploading.join().expect("an upload does not panic")?))
     })
-}
-
-/// The traffic of a remote host in a region with a relay and another remote host. Each has an idle container.
-pub fn idle() -> Vec<Row> {
-    let regions = [(500, 295.0), (2000, 100.0)].map(|(interval_ms, target)| {
-        let lab = Lab::new("idle");
-        let internet = Internet::new(&lab);
-        let sites = [(); 2].map(|()| internet.site(Nat::Masquerade, false));
-        let hosts = [internet.public("a"), internet.remote("b", &sites[0]), internet.remote("c", &sites[1])];
-        let line = sites[0].shape(NEAR);
-        hosts.iter().for_each(|host| _ = host.set("gossip.interval_ms", &interval_ms.to_string()));
-        lab::start(&hosts);
-        let members = hosts.each_ref().map(Host::web);
-        wait_for_path(&hosts[1], &hosts[2], "direct", seconds(30));
-        (line, interval_ms, target, members, hosts)
-    });
-    pause(seconds(5));
-    let before = regions.each_ref().map(|(line, ..)| line.packets_and_bytes());
-    pause(IDLE);
-    let rows = regions.iter().zip(before).flat_map(|((line, interval_ms, target, ..), before)| {
-        let [packets, bytes] =
-            [0, 1].map(|at| (line.packets_and_bytes()[at] - before[at]) as f64 / IDLE.as_secs_f64());
-        let what = format!("idle remote host, gossip every {interval_ms} ms");
-        [
-            Row::figure(&what, "MB/day", bytes * 86_400e-6).at_most(*target),
-            Row::figure(what, "packets/s", packets),
-        ]
-    });
-    rows.collect()
 }
