@@ -111,7 +111,7 @@ fuzz: ## fuzz all that strangers reach; needs nightly Rust and cargo-fuzz [SECON
 	cd resolver && cargo +nightly fuzz run answer -- -max_total_time=$(or $(SECONDS),60) -max_len=4300
 	cd gossip && cargo +nightly fuzz run datagram -- -max_total_time=$(or $(SECONDS),60) -max_len=70000
 	WARREN_CORPUS=$(CURDIR)/gossip/fuzz/corpus $(CARGO) test --workspace --lib the_fuzzers_start
-	cd gossip && for target in hello join_request certificate stream; do \
+	cd gossip && for target in hello join_request certificate stream short_digest; do \
 	 cargo +nightly fuzz run $$target -- -max_total_time=$(or $(SECONDS),60) -max_len=8192 || exit; done
 	cd netplumb && cargo +nightly fuzz run gate -- -max_total_time=$(or $(SECONDS),60) -max_len=65000 -len_control=5
 

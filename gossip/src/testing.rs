@@ -1,6 +1,6 @@
 //! A simulated transport between agents in one process, with delays, loss and partitions.
 //!
-//! Envelopes are passed without being encoded. All timers come from tokio and all randomness from `rand`, so with a
+//! Whole digests are passed without being encoded. All timers come from tokio and all randomness from `rand`, so with a
 //! paused clock and a seeded `getrandom`, the same seed always gives the same run.
 
 mod delivery;
@@ -27,6 +27,7 @@ use tokio::time::{self, Instant};
 
 use crate::id::{HostId, Region};
 pub use crate::replication::replica::codec::Codec;
+pub use crate::replication::replica::short;
 use crate::transport::counters::Counters;
 use crate::transport::queue::Queue;
 use crate::transport::spread;

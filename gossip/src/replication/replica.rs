@@ -6,6 +6,7 @@ mod envelope;
 #[cfg(feature = "testing")]
 mod meter;
 mod rounds;
+pub mod short;
 mod socket;
 mod states;
 
