@@ -356,7 +356,7 @@ impl Wire for MemoryWire {
 
     fn send(&self, to: SocketAddr, envelope: Envelope) {
         let bytes = match &envelope {
-            Envelope::Bytes(bytes) => bytes.len(),
+            Envelope::Bytes(bytes) | Envelope::Short(bytes) => bytes.len(),
             Envelope::Value(_, length) => *length,
         };
         if let Some((at, _)) = self.depart(to, "envelope", bytes) {

@@ -2,6 +2,7 @@
 
 mod contact;
 mod exchange;
+mod partners;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -372,7 +373,7 @@ impl GossipTask {
             }
             self.push_own().await;
             // Pushed frames may be lost, so also run a gossip round with a few hosts.
-            let expected = before + self.contact_random_hosts(|_| false) as u64;
+            let expected = before + self.contact_random_hosts() as u64;
             let deadline = Instant::now() + ANNOUNCE_TIMEOUT;
             while *compared.borrow_and_update() < expected || !self.repairs.is_empty() {
                 tokio::select! {

@@ -21,6 +21,8 @@ pub enum Ability {
     ListInvitations,
     /// Storing the access lists of other hosts.
     AccessLists,
+    /// Reading short digests, and calling a late remote host in time.
+    LeanRounds,
 }
 
 impl Ability {
@@ -32,6 +34,7 @@ impl Ability {
             Ability::Internal | Ability::Catalog => Version::new(0, 7, 0),
             Ability::ListInvitations => Version::new(0, 8, 0),
             Ability::AccessLists => Version::new(0, 9, 0),
+            Ability::LeanRounds => Version::new(0, 10, 0),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::config::Config;
 use crate::records::owner::Owner;
 use crate::transport::wire::Wire;
 pub use envelope::HEADER as DIGEST_HEADER;
-pub(crate) use rounds::{Repair, Rounds};
+pub(crate) use rounds::{DigestForm, Repair, RoundActivity, Rounds};
 use socket::WireTransport;
 pub use socket::is_panic_contained;
 pub(crate) use states::{States, StoredState};

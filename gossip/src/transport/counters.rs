@@ -170,6 +170,11 @@ impl Counters {
         self.add("link_drops_total", vec![("reason", why.reason())], 1);
     }
 
+    /// Counts a short digest that has arrived.
+    pub(crate) fn short_digest(&self, outcome: &'static str) {
+        self.add("gossip_short_digests_total", vec![("outcome", outcome)], 1);
+    }
+
     /// Counts a snapshot.
     pub(crate) fn snapshot(&self, outcome: &'static str) {
         self.add("gossip_snapshots_total", vec![("outcome", outcome)], 1);

@@ -56,7 +56,7 @@ use join::{JoinListener, JoinQuestion};
 pub use line::{NarrowLine, narrow_line};
 use link::LinkState;
 pub use link::{Contact, LINKS_MAX, LinkPlan, LinkRoute, LinkSocket, Links, PacketSink};
-use peer::{Established, HostConnection};
+use peer::{Established, HostConnection, Kind};
 
 pub use reflection::{Reflection, is_namesake_at, reflect};
 use socket::Socket;
@@ -216,12 +216,8 @@ impl Wire for Quic {
 
     fn send(&self, to: SocketAddr, envelope: Envelope) {
         match envelope {
-            Envelope::Bytes(bytes) => {
-                self.shared.counters.message("out", "envelope", bytes.len());
-                if self.shared.peer(to).envelopes.push(bytes).is_some() {
-                    self.shared.counters.dropped("envelope");
-                }
-            }
+            Envelope::Bytes(bytes) => self.shared.send_digest(to, Kind::Envelope, bytes),
+            Envelope::Short(bytes) => self.shared.send_digest(to, Kind::ShortDigest, bytes),
             #[cfg(feature = "testing")]
             Envelope::Value(..) => unreachable!("only a simulated wire gets values"),
         }
@@ -340,6 +336,13 @@ impl Shared {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
+    }
+
+    fn send_digest(self: &Arc<Self>, to: SocketAddr, kind: Kind, bytes: Bytes) {
+        self.counters.message("out", kind.label(), bytes.len());
+        if self.peer(to).queue(kind).push(bytes).is_some() {
+            self.counters.dropped(kind.label());
+        }
     }
 
     /// Two round trips to an address, if they are known. A host that delays its acknowledgements gains only a few seconds.

@@ -34,9 +34,11 @@ pub(crate) const STREAMS_MAX: u32 = 48;
 pub enum Envelope {
     /// The encoded message.
     Bytes(Bytes),
+    /// A short digest. An agent before 0.10.0 drops it.
+    Short(Bytes),
     /// The message itself and its encoded length, on a wire that [is simulated](Wire::is_simulated).
     #[cfg(feature = "testing")]
-    Value(Box<dyn std::any::Any + Send>, usize),
+    Value(Box<dyn std::any::Any + Send + Sync>, usize),
 }
 
 /// A received envelope.

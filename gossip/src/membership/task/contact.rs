@@ -10,15 +10,14 @@ use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tokio::time::Instant;
 
 use super::GossipTask;
-
+use super::partners::{FAN_OUT, RoutineRounds};
 use crate::error::ADMISSION_BYTES_MAX;
 use crate::id::HostId;
 use crate::membership::probe::{self, ProbeResponse};
 use crate::records::liveness::Liveness;
 use crate::records::record::Record;
-use crate::records::stand_in::is_stand_in;
 use crate::records::view::{Host, View};
-use crate::replication::replica::{States, StoredState};
+use crate::replication::replica::{DigestForm, States, StoredState};
 use crate::replication::snapshot::{self, Snapshot};
 
 /// A seed that is not a live host of the view is contacted every Nth interval, so that parts of a region that are
@@ -31,8 +30,6 @@ const CLEANUP_PERIOD: u64 = 1200;
 const SUSPECTS_MIN: usize = 8;
 const SUSPECT_DIGESTS_BYTES: usize = 128 << 10;
 const DIGEST_ENTRY_BYTES: usize = 48;
-/// Number of gossip rounds with random hosts per interval, as in chitchat.
-const FAN_OUT: usize = 3;
 /// Number of hosts to request a snapshot from in one interval.
 const SNAPSHOT_SOURCES: usize = 2;
 
@@ -81,20 +78,29 @@ impl GossipTask {
             self.removed.retain(|owner| self.builder.generation(&owner.node_id) == Some(owner.generation));
         }
 
-        // A round informs both sides. A second one is not worth the bytes to a remote host, whose line may be metered.
-        let (callers, is_remote) = (self.rounds.take_callers(), is_stand_in(self.context.config.advertise));
-        self.contact_random_hosts(|host| callers.contains(host) && (is_remote || is_stand_in(*host)));
         let view = self.builder.view().clone();
-        silent_hosts(&view).for_each(|address| self.rounds.start(address));
+        let activity = self.rounds.take_activity();
+        let routine =
+            RoutineRounds::plan(&view, self.context.config.advertise, self.builder.reachable(), &activity);
+        for address in routine.partners {
+            self.rounds.start(address, routine.form);
+        }
+        for address in silent_hosts(&view) {
+            self.rounds.start(address, DigestForm::Whole);
+        }
+
         // Contact suspects directly. When a large region splits into small parts, the three random hosts are rarely
         // in the same part, so hosts that are still connected would declare each other dead.
         let now = Instant::now();
         let is_recovering = |host: &HostId| self.builder.is_live(&host.node_id(), now);
         let suspects = suspects(&view, now, self.context.config.timings.detection, is_recovering);
-        let suspects = suspects.chain(self.builder.late(self.checked_at));
-        for address in suspects.sample(&mut rand::rng(), suspects_max(view.hosts.len(), callers.len())) {
-            self.rounds.start(address);
+        let suspects = suspects.map(|address| (address, DigestForm::Whole));
+        let late = self.builder.late(self.checked_at).map(|address| (address, routine.form));
+        let count = suspects_max(view.hosts.len(), activity.callers.len());
+        for (address, form) in suspects.chain(late).sample(&mut rand::rng(), count) {
+            self.rounds.start(address, form);
         }
+
         let alone = self.builder.reachable().is_empty();
         if alone || !view.complete || self.intervals.is_multiple_of(SEED_PERIOD) {
             let mut seeds = self.context.seeds.borrow().addresses.clone();
@@ -109,18 +115,19 @@ impl GossipTask {
             let is_needed =
                 |address: &SocketAddr| !view.complete || !self.builder.reachable().contains(address);
             if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()).filter(is_needed) {
-                self.rounds.start(address);
+                self.rounds.start(address, DigestForm::Whole);
             }
         }
         if self.intervals.is_multiple_of(SEED_PERIOD)
             && let Some(address) = self.builder.memory().absent_hosts.choose(&mut rand::rng())
         {
-            self.rounds.start(*address);
+            self.rounds.start(*address, DigestForm::Whole);
         }
         // Ask another host for this host's highest generation. chitchat stops spreading a dead generation long before
         // views drop it. A machine that took over a dead host's name during a partition, with a lower generation, would
-        // otherwise be ignored and never find out.
-        if (self.intervals.is_multiple_of(SEED_PERIOD) || !self.higher_generations.is_empty())
+        // otherwise be ignored and never find out. A host that ignores it cannot expand its short digests.
+        let is_in_doubt = self.intervals.is_multiple_of(SEED_PERIOD) && self.rounds.take_disagreement();
+        if (is_in_doubt || !self.higher_generations.is_empty())
             && self.generation_request.is_none()
             && let Some(address) = self.informants(1).first()
         {
@@ -145,10 +152,14 @@ impl GossipTask {
         drawn.filter(|address| !limited.contains(address)).take(count).collect()
     }
 
-    /// Starts a gossip round with each of a few random hosts, and returns how many were contacted.
-    pub(super) fn contact_random_hosts(&self, is_skipped: impl Fn(&SocketAddr) -> bool) -> usize {
+    /// Compares whole digests with a few random hosts, and returns how many were contacted.
+    pub(super) fn contact_random_hosts(&self) -> usize {
         let chosen = self.builder.reachable().sample(&mut rand::rng(), FAN_OUT);
-        chosen.filter(|address| !is_skipped(address)).inspect(|address| self.rounds.start(**address)).count()
+        let count = chosen.len();
+        for address in chosen {
+            self.rounds.start(*address, DigestForm::Whole);
+        }
+        count
     }
 }
 

@@ -17,7 +17,7 @@ use crate::records::seal::InvalidSeal;
 use crate::records::view::RecordSource;
 use crate::replication::eager::{self, Pull, PushOutcome};
 use crate::replication::pull::{self, Missing};
-use crate::replication::replica::{Repair, States, StoredState};
+use crate::replication::replica::{DigestForm, Repair, States, StoredState};
 use crate::transport::request::RequestKind;
 use crate::transport::spread;
 use crate::transport::wire::{FRAME_BYTES_MAX, ReceivedFrame};
@@ -200,7 +200,9 @@ impl GossipTask {
         match outcome {
             Some(PushOutcome::Applied { .. }) => self.publish_view_soon(),
             Some(PushOutcome::Rejected(error)) => self.reject(from, None, "response", &error),
-            Some(PushOutcome::Gap { .. } | PushOutcome::Malformed) | None => self.rounds.start(from),
+            Some(PushOutcome::Gap { .. } | PushOutcome::Malformed) | None => {
+                self.rounds.start(from, DigestForm::Whole)
+            }
             Some(_) => {}
         }
     }

@@ -33,7 +33,9 @@ async fn task(
     };
     let (_, seeds) = watch::channel(seeds);
     let persisted = Arc::new(Mutex::new(Vec::new()));
-    let own = OwnRecords::new(config.identity.clone(), vec![host(name), member(number.into())]).unwrap();
+    let Record::Host(record) = host(name) else { unreachable!("expected a host record") };
+    let record = Record::Host(record.with_version(env!("CARGO_PKG_VERSION")));
+    let own = OwnRecords::new(config.identity.clone(), vec![record, member(number.into())]).unwrap();
     let persist = {
         let persisted = persisted.clone();
         Box::new(move |generation| {

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use chitchat::{ChitchatId, Serializable as _};
 
+use super::short::{DigestEntry, RoundMessage};
 use crate::records::delta::{MalformedDelta, VersionRange};
 use crate::records::owner::Owner;
 use crate::transport::compression::{compressed, decompressed};
@@ -120,6 +121,32 @@ pub(crate) fn rewrite(
         return Err(MalformedEnvelope::Length);
     }
     Ok(Rewritten { message, own_heartbeat })
+}
+
+/// Writes the message that an expanded short digest stands for.
+pub(super) fn expanded(
+    kind: RoundMessage,
+    entries: &[DigestEntry<'_>],
+) -> Result<Vec<u8>, MalformedEnvelope> {
+    let mut digest = Vec::with_capacity(64 * entries.len());
+    for entry in entries {
+        entry.id.serialize(&mut digest);
+        entry.heartbeat.serialize(&mut digest);
+        entry.gc.serialize(&mut digest);
+        entry.version.serialize(&mut digest);
+    }
+
+    let mut message = [&HEADER[..], &[kind as u8]].concat();
+    write_stream(&digest, &mut message);
+    match kind {
+        // The region's name is never read.
+        RoundMessage::Syn => String::new().serialize(&mut message),
+        RoundMessage::SynAck => write_stream(&[], &mut message),
+    }
+    if message.len() > DATAGRAM_BYTES_MAX {
+        return Err(MalformedEnvelope::Length);
+    }
+    Ok(message)
 }
 
 /// The node id, generation and address of a [`ChitchatId`].

@@ -7,10 +7,12 @@
 //!   gossip task gives chitchat a slow timer, and the transport discards the SYNs of those rounds.
 //! - To answer a SYN, chitchat compresses its digest an extra time, and panics if the result exceeds a datagram. So
 //!   the transport passes every digest to chitchat as a SYN-ACK, and then asks chitchat for a digest to reply with.
+//!
+//! A round may use [short digests](super::short). A host that cannot expand one starts a round with whole digests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use chitchat::ChitchatHandle;
@@ -18,6 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::envelope::{self, VerifiedGenerations};
+use super::short::RoundMessage;
+use super::states::States;
 use crate::id::HostId;
 use crate::records::owner::Owner;
 
@@ -34,22 +38,38 @@ pub(crate) struct Rounds {
     /// The hosts that have sent an envelope directly to this host since the last
     /// [`take_contacts`](Self::take_contacts).
     contacts: Mutex<BTreeSet<HostId>>,
-    /// The hosts that have started a round since the last [`take_callers`](Self::take_callers).
-    callers: Mutex<BTreeSet<SocketAddr>>,
+    activity: Mutex<RoundActivity>,
+    has_read_whole_digest: AtomicBool,
+}
+
+/// The hosts that have taken part in rounds since the last [`Rounds::take_activity`].
+#[derive(Debug, Default)]
+pub(crate) struct RoundActivity {
+    /// Those that have started a round.
+    pub(crate) callers: BTreeSet<SocketAddr>,
+    /// Those that have sent any digest.
+    pub(crate) senders: BTreeSet<SocketAddr>,
+}
+
+/// How a digest is sent. A whole one serves every purpose, so it is the greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DigestForm {
+    Short,
+    Whole,
+}
+
+/// A digest that is to be sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DigestRequest {
+    pub(super) message: RoundMessage,
+    pub(super) form: DigestForm,
 }
 
 /// The digests that chitchat has been asked for, and has not passed to the transport yet.
 #[derive(Debug, Default)]
 struct DigestRequests {
     chitchat: Weak<ChitchatHandle>,
-    pending: BTreeSet<(SocketAddr, RoundMessage)>,
-}
-
-/// The messages of a round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum RoundMessage {
-    Syn,
-    SynAck,
+    pending: BTreeMap<(SocketAddr, RoundMessage), DigestForm>,
 }
 
 /// Capacity of the repair queue. Dropping a repair is safe: the next comparison finds the missing records again.
@@ -74,53 +94,83 @@ impl Rounds {
             claimed: Mutex::default(),
             verified: Mutex::default(),
             contacts: Mutex::default(),
-            callers: Mutex::default(),
+            activity: Mutex::default(),
+            has_read_whole_digest: AtomicBool::new(false),
         };
         (Arc::new(rounds), needed)
     }
 
     /// Sets the chitchat instance that provides digests, and drops pending requests.
     pub(super) fn connect(&self, chitchat: &Arc<ChitchatHandle>) {
-        let requests = DigestRequests { chitchat: Arc::downgrade(chitchat), pending: BTreeSet::new() };
+        let requests = DigestRequests { chitchat: Arc::downgrade(chitchat), pending: BTreeMap::new() };
         *self.requests.lock() = requests;
     }
 
+    /// The stored states, unless chitchat is not running. Cancel-safe.
+    pub(super) async fn lock_states(&self) -> Option<States> {
+        let chitchat = self.requests.lock().chitchat.upgrade()?.chitchat();
+        Some(States(chitchat.lock_owned().await))
+    }
+
     /// Starts a round with the host at this address.
-    pub(crate) fn start(&self, to: SocketAddr) {
-        self.request(to, RoundMessage::Syn);
+    pub(crate) fn start(&self, to: SocketAddr, form: DigestForm) {
+        self.request(to, DigestRequest { message: RoundMessage::Syn, form });
     }
 
     /// Answers a round that the host at this address has started.
-    pub(super) fn answer(&self, to: SocketAddr) {
-        self.callers.lock().insert(to);
-        self.request(to, RoundMessage::SynAck);
+    pub(super) fn answer(&self, to: SocketAddr, form: DigestForm) {
+        self.request(to, DigestRequest { message: RoundMessage::SynAck, form });
     }
 
-    /// The hosts that have started a round since the last call.
-    pub(crate) fn take_callers(&self) -> BTreeSet<SocketAddr> {
-        std::mem::take(&mut *self.callers.lock())
+    /// Notes a digest from another host, even one that could not be expanded.
+    pub(super) fn record_digest(&self, from: SocketAddr, message: RoundMessage, form: DigestForm) {
+        let mut activity = self.activity.lock();
+        activity.senders.insert(from);
+        if message == RoundMessage::Syn {
+            activity.callers.insert(from);
+        }
+        if form == DigestForm::Whole {
+            self.has_read_whole_digest.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn take_activity(&self) -> RoundActivity {
+        std::mem::take(&mut *self.activity.lock())
+    }
+
+    /// Whether a whole digest has arrived since the last call. If none has, the others store what this host stores.
+    pub(crate) fn take_disagreement(&self) -> bool {
+        self.has_read_whole_digest.swap(false, Ordering::Relaxed)
     }
 
     /// Asks chitchat for its digest, unless the same message is already pending.
-    pub(super) fn request(&self, to: SocketAddr, message: RoundMessage) {
+    fn request(&self, to: SocketAddr, request: DigestRequest) {
         let mut requests = self.requests.lock();
+        let Some(chitchat) = requests.chitchat.upgrade() else { return };
         // Never gossip with this host's own address, which its older generations may share.
-        let chitchat =
-            requests.chitchat.upgrade().filter(|own| own.chitchat_id().gossip_advertise_addr != to);
-        if let Some(chitchat) = chitchat
-            && requests.pending.insert((to, message))
-            && chitchat.gossip(to).is_err()
-        {
+        if chitchat.chitchat_id().gossip_advertise_addr == to {
+            return;
+        }
+
+        if let Some(form) = requests.pending.get_mut(&(to, request.message)) {
+            *form = request.form.max(*form);
+            return;
+        }
+        requests.pending.insert((to, request.message), request.form);
+        if chitchat.gossip(to).is_err() {
             tracing::debug!(%to, "chitchat has stopped; the next check will restart it");
         }
     }
 
     /// Removes and returns one message that is pending for this address.
-    pub(super) fn take_request(&self, to: SocketAddr) -> Option<RoundMessage> {
+    pub(super) fn take_request(&self, to: SocketAddr) -> Option<DigestRequest> {
         let mut requests = self.requests.lock();
-        [RoundMessage::Syn, RoundMessage::SynAck]
-            .into_iter()
-            .find(|kind| requests.pending.remove(&(to, *kind)))
+        for message in [RoundMessage::Syn, RoundMessage::SynAck] {
+            if let Some(form) = requests.pending.remove(&(to, message)) {
+                return Some(DigestRequest { message, form });
+            }
+        }
+        None
     }
 
     /// Sets which generations may appear in the digests of other hosts. All others are removed.

@@ -1,5 +1,6 @@
 //! Reads and writes the records that chitchat stores.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use chitchat::{Chitchat, ChitchatId, DeletionStatus, NodeState, VersionedValue};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
+use super::short::DigestEntry;
 use crate::records::delta::{Delta, KeyValue, Status, VersionRange};
 use crate::records::owner::Owner;
 
@@ -69,6 +71,27 @@ impl States {
     /// The failure detector's timeout. Only live generations have one.
     pub(crate) fn timeout(&self, state: StoredState<'_>) -> Option<Duration> {
         self.0.failure_detection_timeout(state.0)
+    }
+
+    /// The entries that chitchat puts into a digest.
+    pub(super) fn digest_entries(&self) -> Vec<DigestEntry<'_>> {
+        let long_dead = BTreeSet::from_iter(self.0.scheduled_for_deletion_nodes());
+        let mut states = self.iter().filter(|state| !long_dead.contains(state.0)).peekable();
+
+        let mut entries = Vec::with_capacity(self.0.node_states().len());
+        while let Some(state) = states.next() {
+            let has_successor = states.peek().is_some_and(|next| next.node_id() == state.node_id());
+            entries.push(DigestEntry {
+                id: state.0,
+                heartbeat: state.heartbeat(),
+                gc: state.gc(),
+                version: state.version(),
+                is_obsolete: has_successor
+                    && state.0 != self.0.self_chitchat_id()
+                    && self.timeout(state).is_none(),
+            });
+        }
+        entries
     }
 
     /// Upper estimate of the digest's length. An uncompressed entry consists of an id, a generation, an address, a

@@ -3,6 +3,7 @@ use std::net::SocketAddr;
 use chitchat::{ChitchatEnvelope, ChitchatMessage};
 use tokio::time;
 
+use super::socket::SimulatedDigest;
 use super::*;
 use crate::error::ADMISSION_BYTES_MAX;
 use crate::fixtures::config;
@@ -25,7 +26,7 @@ async fn pair() -> (Replica, Arc<Rounds>, MemoryWire) {
 async fn next(wire: &MemoryWire, within_s: u64) -> Option<ChitchatMessage> {
     let received = time::timeout(Duration::from_secs(within_s), wire.recv()).await.ok()?.unwrap();
     let Envelope::Value(value, _) = received.envelope else { panic!("a simulated wire carries values") };
-    Some(value.downcast::<ChitchatEnvelope>().unwrap().message)
+    Some(value.downcast::<SimulatedDigest>().unwrap().message.message)
 }
 
 /// If chitchat answered the SYN itself, it would panic, because this digest does not fit into a datagram.
@@ -38,7 +39,7 @@ async fn a_syn_is_answered_whatever_the_size_of_the_digest() {
     }
     let message = ChitchatMessage::Syn { cluster_id: "r".to_owned(), digest: Default::default() };
     let syn = ChitchatEnvelope { version: ProtocolVersion::V1, message };
-    b.send(address(1), Envelope::Value(Box::new(syn), 8));
+    b.send(address(1), Envelope::Value(Box::new(SimulatedDigest { message: syn, short: None }), 8));
     assert!(matches!(next(&b, 1).await, Some(ChitchatMessage::SynAck { .. })));
     assert_eq!(*rounds.compared().borrow(), 0, "only rounds that this host started are counted");
 }
@@ -48,8 +49,8 @@ async fn only_requested_digests_are_sent() {
     let (replica, rounds, b) = pair().await;
     // chitchat tries to gossip with this host whenever its timer fires.
     replica.lock().await.replace(&Owner::new("b", 1, address(2)), &[], 1, 0);
-    rounds.start(address(2));
-    rounds.start(address(2));
+    rounds.start(address(2), DigestForm::Whole);
+    rounds.start(address(2), DigestForm::Whole);
     assert!(matches!(next(&b, 60).await, Some(ChitchatMessage::Syn { .. })));
     assert!(next(&b, 60).await.is_none(), "a second digest was sent");
 }

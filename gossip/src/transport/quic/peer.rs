@@ -84,17 +84,20 @@ pub(super) enum ConnectionState {
 pub(super) enum Kind {
     Envelope = 1,
     Frame = 2,
+    ShortDigest = 3,
 }
 
 impl Kind {
+    const ALL: [Kind; 3] = [Kind::Envelope, Kind::Frame, Kind::ShortDigest];
+
     pub(super) fn of(byte: u8) -> Option<Self> {
-        [Kind::Envelope, Kind::Frame].into_iter().find(|kind| *kind as u8 == byte)
+        Kind::ALL.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     /// The metric's label.
     pub(super) fn label(self) -> &'static str {
         match self {
-            Kind::Envelope => "envelope",
+            Kind::Envelope | Kind::ShortDigest => "envelope",
             Kind::Frame => "frame",
         }
     }
@@ -110,7 +113,8 @@ struct OutgoingMessage {
 #[derive(Debug)]
 pub(super) struct HostConnection {
     pub(super) address: SocketAddr,
-    pub(super) envelopes: Queue<Bytes>,
+    envelopes: Queue<Bytes>,
+    short_digests: Queue<Bytes>,
     pub(super) frames: Queue<Bytes>,
     link: watch::Sender<ConnectionState>,
     wanted: Notify,
@@ -121,6 +125,7 @@ impl HostConnection {
         Self {
             address,
             envelopes: Queue::new(ENVELOPES_WAITING_MAX),
+            short_digests: Queue::new(ENVELOPES_WAITING_MAX),
             frames: Queue::patient(FRAMES_WAITING_MAX),
             link: watch::Sender::default(),
             wanted: Notify::new(),
@@ -133,19 +138,21 @@ impl HostConnection {
             biased;
             frame = self.frames.pop() => frame.map(|body| OutgoingMessage { kind: Kind::Frame, body }),
             envelope = self.envelopes.pop() => envelope.map(|body| OutgoingMessage { kind: Kind::Envelope, body }),
+            digest = self.short_digests.pop() => digest.map(|body| OutgoingMessage { kind: Kind::ShortDigest, body }),
         }
     }
 
-    fn queue(&self, kind: Kind) -> &Queue<Bytes> {
+    pub(super) fn queue(&self, kind: Kind) -> &Queue<Bytes> {
         match kind {
             Kind::Envelope => &self.envelopes,
             Kind::Frame => &self.frames,
+            Kind::ShortDigest => &self.short_digests,
         }
     }
 
     /// Drops the queued messages, which would be outdated by the time the host is back.
     fn clear(&self, counters: &Counters) {
-        for kind in [Kind::Envelope, Kind::Frame] {
+        for kind in Kind::ALL {
             for _ in 0..self.queue(kind).clear() {
                 counters.dropped(kind.label());
             }

@@ -13,7 +13,7 @@ use quinn::{RecvStream, SendStream, VarInt};
 use tokio::sync::oneshot;
 use tokio::time::{self};
 
-use super::hello::Ended;
+use super::hello::{Ended, Hello};
 use super::peer::{ConnectionState, Established, HostConnection, Kind};
 use super::{Shared, distrust};
 use crate::records::stand_in::is_stand_in;
@@ -85,27 +85,35 @@ pub(super) async fn read_message(shared: &Shared, established: &Established, mut
     let Some(kind) = message.first().copied().and_then(Kind::of) else {
         return shared.counters.dropped("unknown");
     };
-    let (from, host) = (established.hello.advertise, established.hello.host.clone());
-    let bytes = Bytes::from(message).slice(1..);
-    let dropped = match kind {
-        Kind::Frame if bytes.len() > FRAME_BYTES_MAX => true,
-        Kind::Envelope => {
-            if !is_stand_in(established.connection.remote_address()) {
-                *shared.dialled_at.lock() = time::Instant::now();
-            }
-            shared.counters.message("in", kind.label(), bytes.len());
-            let envelope = ReceivedEnvelope { from, host: host.clone(), envelope: Envelope::Bytes(bytes) };
-            shared.envelopes.push_fairly(envelope, |other| other.host == host).is_some()
-        }
+    if kind != Kind::Frame && !is_stand_in(established.connection.remote_address()) {
+        *shared.dialled_at.lock() = time::Instant::now();
+    }
+    deliver(shared, &established.hello, kind, Bytes::from(message).slice(1..));
+}
+
+/// Queues a message for gossip.
+pub(super) fn deliver(shared: &Shared, sender: &Hello, kind: Kind, bytes: Bytes) {
+    if kind == Kind::Frame && bytes.len() > FRAME_BYTES_MAX {
+        return shared.counters.dropped(kind.label());
+    }
+    shared.counters.message("in", kind.label(), bytes.len());
+
+    let is_queued = match kind {
+        Kind::Envelope => queue_envelope(shared, sender, Envelope::Bytes(bytes)),
+        Kind::ShortDigest => queue_envelope(shared, sender, Envelope::Short(bytes)),
         Kind::Frame => {
-            shared.counters.message("in", kind.label(), bytes.len());
-            let frame = ReceivedFrame { from, host: host.clone(), frame: bytes };
-            shared.frames.push_fairly(frame, |other| other.host == host).is_some()
+            let frame = ReceivedFrame { from: sender.advertise, host: sender.host.clone(), frame: bytes };
+            shared.frames.push_fairly(frame, |other| other.host == sender.host).is_none()
         }
     };
-    if dropped {
+    if !is_queued {
         shared.counters.dropped(kind.label());
     }
+}
+
+fn queue_envelope(shared: &Shared, sender: &Hello, envelope: Envelope) -> bool {
+    let envelope = ReceivedEnvelope { from: sender.advertise, host: sender.host.clone(), envelope };
+    shared.envelopes.push_fairly(envelope, |other| other.host == sender.host).is_none()
 }
 
 async fn answer(shared: &Shared, established: &Established, mut send: SendStream, mut recv: RecvStream) {

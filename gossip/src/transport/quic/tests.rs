@@ -241,7 +241,7 @@ async fn s15_a_host_whose_heartbeat_is_forged_starts_a_new_generation() {
     let forger = bind(&forger).await;
     let (gossip, address) = joined(host, &[]).await;
     let before = gossip.generation();
-    forger.shared.peer(address).envelopes.push(forged_heartbeat("a", before, address, u64::MAX));
+    forger.shared.peer(address).queue(Kind::Envelope).push(forged_heartbeat("a", before, address, u64::MAX));
     until("the host starts a new generation", || gossip.generation() > before).await;
     gossip.leave(None).await;
 }
@@ -258,7 +258,12 @@ async fn s38_forged_heartbeats_do_not_silence_a_host_however_often_they_come() {
     // Keep forging heartbeats for ten times as long as failure detection takes.
     let (started, mut generations) = (Instant::now(), BTreeSet::new());
     while started.elapsed() < Duration::from_secs(12) {
-        forger.shared.peer(at).envelopes.push(forged_heartbeat("b", b.generation(), address, u64::MAX));
+        forger.shared.peer(at).queue(Kind::Envelope).push(forged_heartbeat(
+            "b",
+            b.generation(),
+            address,
+            u64::MAX,
+        ));
         time::sleep(Duration::from_millis(20)).await;
         generations.insert(b.generation());
         assert!(is_up(), "after {:?}", started.elapsed());
@@ -280,7 +285,12 @@ async fn forged_heartbeats_keep_a_dead_host_alive() {
     drop(b);
     // Keep forging heartbeats for five times as long as failure detection takes.
     for heartbeat in 1..=120 {
-        forger.shared.peer(at).envelopes.push(forged_heartbeat("b", generation, address, 10 + heartbeat));
+        forger.shared.peer(at).queue(Kind::Envelope).push(forged_heartbeat(
+            "b",
+            generation,
+            address,
+            10 + heartbeat,
+        ));
         time::sleep(Duration::from_millis(50)).await;
     }
     assert!(is_up());

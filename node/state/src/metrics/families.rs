@@ -151,6 +151,12 @@ pub(crate) const FAMILIES: &[Family] = &[
         &["kind"],
         "Received records with an invalid seal, by kind of message",
     ),
+    family(
+        "gossip_short_digests_total",
+        Counter,
+        &["outcome"],
+        "Short digests received; each that is `mismatched` costs a round with whole digests",
+    ),
     family("gossip_snapshots_total", Counter, &["outcome"], "Snapshots requested or served, by outcome"),
     family("guest_drops_total", Counter, &["reason"], "Packets dropped at the guests' port, by reason"),
     family("guest_receive_bytes_total", Counter, &["guest"], "Bytes received from a guest's device"),

@@ -99,6 +99,20 @@ async fn chitchat_reads_rewritten_messages() {
     }
 }
 
+#[tokio::test]
+async fn chitchat_reads_an_expanded_digest_like_a_whole_one() {
+    let mut codec = Codec::open().await.unwrap();
+    let a = ChitchatId::from(&id("a", 1));
+    let entries = [DigestEntry { id: &a, heartbeat: 5, gc: 2, version: 3, is_obsolete: false }];
+    let whole = codec.decode(&syn(&entry("a", 1, [5, 2, 3]))).await.unwrap().message;
+    let ChitchatMessage::Syn { digest: expected, .. } = whole else { panic!("{whole:?}") };
+
+    let message = codec.decode(&expanded(RoundMessage::Syn, &entries).unwrap()).await.unwrap().message;
+    assert!(matches!(&message, ChitchatMessage::Syn { digest, .. } if *digest == expected), "{message:?}");
+    let message = codec.decode(&expanded(RoundMessage::SynAck, &entries).unwrap()).await.unwrap().message;
+    assert_eq!(message, ChitchatMessage::SynAck { digest: expected, delta: Default::default() });
+}
+
 #[test]
 fn s19_only_verified_hosts_stay_in_a_digest() {
     let entries = [
