@@ -113,7 +113,8 @@ pub fn host_id(name: &str) -> HostId {
 
 pub fn host_record(name: &str) -> Record {
     let vtep = (Ipv4Addr::LOCALHOST, 4789).into();
-    Record::Host(HostRecord { counter: 1, ..HostRecord::new(host_id(name), vtep, 1500) })
+    let host = HostRecord { counter: 1, ..HostRecord::new(host_id(name), vtep, 1500) };
+    Record::Host(host.with_version(env!("CARGO_PKG_VERSION")))
 }
 
 /// A member identified by its number.

@@ -8,4 +8,5 @@ mod eager;
 mod identity;
 mod region;
 mod revocation;
+mod rounds;
 mod wire;

@@ -1,0 +1,253 @@
+//! Tests what idle hosts send, and that they still notice what matters. The regions are in memory, on a paused clock.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::record::{HostRecord, Record};
+use gossip::testing::{Link, MemoryNetwork};
+use gossip::{Change, Config, Counters, Gossip, JoinAttempt, Liveness, Timings};
+use tokio::time::{Instant, sleep};
+
+use crate::common::{REGION, config, host_id, member};
+use crate::eager::{address, name};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const MINUTE: Duration = Duration::from_secs(60);
+/// Long enough for each host to have judged every generation.
+const SETTLING: Duration = Duration::from_secs(15);
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Ordinary,
+    /// An ordinary host that says that it runs 0.9.0.
+    Old,
+}
+
+struct IdleRegion {
+    network: MemoryNetwork,
+    roles: Vec<Role>,
+    interval: Duration,
+    /// `None` for a host that has crashed.
+    hosts: Vec<Option<Gossip>>,
+}
+
+/// What one host has sent and received.
+#[derive(Debug, Clone, Copy, Default)]
+struct HostTraffic {
+    digests: u64,
+    digest_bytes: u64,
+    matched: u64,
+    mismatched: u64,
+}
+
+impl HostTraffic {
+    fn of(counters: &Counters) -> Self {
+        let sent = [("direction", "out"), ("kind", "envelope")];
+        Self {
+            digests: counters.get("gossip_messages_total", &sent),
+            digest_bytes: counters.get("gossip_bytes_total", &sent),
+            matched: counters.get("gossip_short_digests_total", &[("outcome", "matched")]),
+            mismatched: counters.get("gossip_short_digests_total", &[("outcome", "mismatched")]),
+        }
+    }
+
+    fn since(self, before: Self) -> Self {
+        Self {
+            digests: self.digests - before.digests,
+            digest_bytes: self.digest_bytes - before.digest_bytes,
+            matched: self.matched - before.matched,
+            mismatched: self.mismatched - before.mismatched,
+        }
+    }
+}
+
+impl IdleRegion {
+    async fn of(roles: &[Role], interval: Duration) -> Self {
+        let hosts = Vec::from_iter(roles.iter().map(|_| None));
+        let mut region = Self { network: MemoryNetwork::new(), roles: roles.to_vec(), interval, hosts };
+        for number in 0..roles.len() {
+            region.start(number).await;
+            // Real hosts do not tick together.
+            sleep(interval.mul_f64(0.37)).await;
+        }
+        sleep(SETTLING + 12 * interval).await;
+        region
+    }
+
+    fn address(&self, number: usize) -> SocketAddr {
+        address(number)
+    }
+
+    async fn start(&mut self, number: usize) {
+        let id = host_id(&name(number));
+        let seeds =
+            Vec::from_iter([0, 1].into_iter().filter(|seed| *seed != number).map(|seed| self.address(seed)));
+        let config = Config {
+            interval: self.interval,
+            timings: Timings::of(self.interval),
+            ..config(id.as_str(), self.address(number), &seeds)
+        };
+        let wire = self.network.wire(&REGION.parse().unwrap(), &id, self.address(number));
+
+        let release = if self.roles[number] == Role::Old { "0.9.0" } else { env!("CARGO_PKG_VERSION") };
+        let record = HostRecord { counter: 1, ..HostRecord::new(id, address(number), 1500) };
+        let records = vec![Record::Host(record.with_version(release))];
+        let attempt = JoinAttempt::probe(config, wire).await.unwrap();
+        self.hosts[number] = Some(attempt.join(records, |_| Ok(())).await.unwrap().0);
+    }
+
+    /// Ends an agent without a word.
+    fn crash(&mut self, number: usize) {
+        self.hosts[number] = None;
+        drop(self.network.wire(&REGION.parse().unwrap(), &host_id(&name(number)), self.address(number)));
+    }
+
+    fn isolate(&self, number: usize) {
+        for other in 0..self.hosts.len() {
+            self.network.cut(self.address(number), self.address(other));
+            self.network.cut(self.address(other), self.address(number));
+        }
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Gossip> {
+        self.hosts.iter().flatten()
+    }
+
+    /// The traffic of each running host in the next minute.
+    async fn traffic(&self) -> Vec<HostTraffic> {
+        let counters: Vec<Arc<Counters>> = self.running().map(Gossip::counters).collect();
+        let before = Vec::from_iter(counters.iter().map(|counters| HostTraffic::of(counters)));
+        sleep(MINUTE).await;
+        counters
+            .iter()
+            .zip(before)
+            .map(|(counters, before)| HostTraffic::of(counters).since(before))
+            .collect()
+    }
+
+    /// What each other running host thinks of this one.
+    fn opinions(&self, number: usize) -> Vec<Liveness> {
+        let id = host_id(&name(number));
+        let others = self.hosts.iter().enumerate().filter(|(other, _)| *other != number);
+        others.filter_map(|(_, host)| Some(host.as_ref()?.view().borrow().hosts[&id].liveness)).collect()
+    }
+
+    /// Panics as soon as a running host is not alive in some view.
+    async fn expect_no_suspicion(&self, time: Duration) {
+        let started = Instant::now();
+        while started.elapsed() < time {
+            for number in (0..self.hosts.len()).filter(|number| self.hosts[*number].is_some()) {
+                let opinions = self.opinions(number);
+                let is_alive = opinions.iter().all(|liveness| *liveness == Liveness::Alive);
+                assert!(is_alive, "host {number} after {:?}: {opinions:?}", started.elapsed());
+            }
+            sleep(LOOK_PAUSE).await;
+        }
+    }
+
+    /// How long it takes until all running hosts think this of a host.
+    async fn time_until(&self, number: usize, expected: Liveness) -> Duration {
+        let started = Instant::now();
+        while self.opinions(number).iter().any(|liveness| *liveness != expected) {
+            assert!(started.elapsed() < MINUTE, "host {number}: {:?}", self.opinions(number));
+            sleep(LOOK_PAUSE).await;
+        }
+        started.elapsed()
+    }
+
+    /// Checks that only short digests are sent, and that all match.
+    async fn expect_short_digests(&self) {
+        for host in self.traffic().await {
+            assert!(host.matched > 0 && host.mismatched == 0, "{host:?}");
+            assert!(host.digest_bytes <= host.digests * (9 + 2 * self.hosts.len() as u64), "{host:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_hosts_send_only_short_digests() {
+    IdleRegion::of(&[Role::Ordinary; 12], INTERVAL).await.expect_short_digests().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_old_host_makes_all_digests_whole_until_it_is_upgraded() {
+    let mut region = IdleRegion::of(&[Role::Ordinary, Role::Ordinary, Role::Old], INTERVAL).await;
+    for host in region.traffic().await {
+        assert!(host.digests > 0 && host.matched + host.mismatched == 0, "{host:?}");
+    }
+
+    region.crash(2);
+    region.roles[2] = Role::Ordinary;
+    region.start(2).await;
+    region.expect_no_suspicion(SETTLING).await;
+    region.expect_short_digests().await;
+}
+
+/// quickwit-oss/chitchat#161: old generations were gossiped for ever.
+#[tokio::test(start_paused = true)]
+async fn short_digests_match_again_soon_after_rolling_restarts() {
+    let mut region = IdleRegion::of(&[Role::Ordinary; 6], INTERVAL).await;
+    for number in (0..6).chain(0..6) {
+        region.hosts[number].take().unwrap().leave(Some(60)).await;
+        region.start(number).await;
+        sleep(INTERVAL).await;
+    }
+    sleep(SETTLING).await;
+
+    // chitchat drops the old generations in these minutes.
+    for _ in 0..5 {
+        region.expect_short_digests().await;
+    }
+}
+
+/// uber-node/ringpop-node#151: full syncs never ended.
+#[tokio::test(start_paused = true)]
+async fn a_mismatch_repairs_what_both_sides_of_a_partition_have_missed() {
+    let region = IdleRegion::of(&[Role::Ordinary; 4], INTERVAL).await;
+    region.isolate(3);
+    for number in [0, 3] {
+        let change = Change::Put(member(number as u32 + 1));
+        region.hosts[number].as_ref().unwrap().publish(vec![change]).await.unwrap();
+    }
+    // Too short for anybody to be late, which would start whole rounds anyway.
+    sleep(INTERVAL / 2).await;
+    region.network.heal();
+
+    sleep(2 * INTERVAL).await;
+    for host in region.running() {
+        let members: usize = host.view().borrow().hosts.values().map(|host| host.records.members.len()).sum();
+        assert_eq!(members, 2);
+    }
+    region.expect_short_digests().await;
+}
+
+/// contiki-os/contiki#198: a counter of eight bits wrapped around. The hosts here have last heard of the dead one at
+/// heartbeats that are up to about 300 apart.
+#[tokio::test(start_paused = true)]
+async fn no_distance_between_heartbeats_revives_a_dead_host() {
+    for apart_s in [5, 11, 16, 21, 27] {
+        let mut region = IdleRegion::of(&[Role::Ordinary; 4], INTERVAL).await;
+        region.isolate(2);
+        sleep(Duration::from_secs(apart_s)).await;
+        region.crash(3);
+        assert!(region.time_until(3, Liveness::Dead).await <= 12 * INTERVAL);
+
+        region.network.heal();
+        let started = Instant::now();
+        while started.elapsed() < SETTLING {
+            assert_eq!(region.opinions(3), [Liveness::Dead; 3], "{apart_s} s apart");
+            sleep(LOOK_PAUSE).await;
+        }
+        region.expect_no_suspicion(SETTLING).await;
+        assert!(region.traffic().await.iter().all(|host| host.mismatched == 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_host_is_suspected_when_a_tenth_of_all_messages_is_lost() {
+    let region = IdleRegion::of(&[Role::Ordinary; 8], INTERVAL).await;
+    region.network.set_links(Link { loss: 0.1, ..Link::default() });
+    region.expect_no_suspicion(3 * MINUTE).await;
+}
