@@ -3,6 +3,7 @@
 mod bare_chitchat;
 mod heartbeats;
 mod kills;
+mod shared_digest;
 pub mod stub_hosts;
 
 use std::fs;

@@ -12,19 +12,18 @@ use anyhow::Result;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use chitchat::{
-    ChitchatEnvelope, ChitchatId, ChitchatMessage, Deserializable as _, ProtocolVersion, Serializable as _,
-};
+use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion, Serializable as _};
 use gossip::id::HostId;
 use gossip::quic::Quic;
 use gossip::testing::Codec;
+use gossip::testing::short::RoundMessage;
 use gossip::wire::{Envelope, ReceivedEnvelope, ReceivedFrame, Request};
 use gossip::{Counters, RequestError, Wire};
 
 use tokio::sync::{Notify, mpsc};
 
-/// chitchat's magic number, and the protocol version that uses uncompressed digests.
-const HEADER: [u8; 3] = [0x53, 0xb0, 0];
+use super::shared_digest::{HEADER, SharedDigest};
+
 /// Maximum number of stubs that send their records per round. More would overflow the agent's queue.
 const ANNOUNCED_MAX: usize = 16;
 
@@ -103,80 +102,119 @@ pub async fn gossip(
 ) -> Result<()> {
     let subject = stubs[0].subject.clone();
     let mut responder = Responder::open(subject.address).await?;
-    let mut codec = Codec::open().await?;
-    while let Some((to, Envelope::Bytes(bytes))) = rounds.recv().await {
-        let envelope = codec.decode(&bytes).await?;
-        let Some(StubRound { syn_ack, syn, known }) = responder.respond(envelope).await? else { continue };
-        let syn_ack = Envelope::Bytes(codec.encode(syn_ack).await?.into());
-        let syn = Envelope::Bytes(codec.encode(syn).await?.into());
-        if let Some(stub) = stubs.iter().find(|stub| stub.advertise() == to) {
-            stub.quic.send(subject.address, syn_ack);
+    while let Some((to, envelope)) = rounds.recv().await {
+        let StubMessages { reply, syn } = responder.respond_to_agent(envelope, &subject.region).await?;
+        if let Some(reply) = reply
+            && let Some(stub) = stubs.iter().find(|stub| stub.advertise() == to)
+        {
+            stub.quic.send(subject.address, reply);
         }
-        let stub = stubs[rand::random_range(..stubs.len())].clone();
-        tokio::spawn(async move {
-            tokio::time::sleep(interval.mul_f64(rand::random())).await;
-            stub.quic.send(stub.subject.address, syn);
-        });
+        if let Some(syn) = syn {
+            let stub = stubs[rand::random_range(..stubs.len())].clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(interval.mul_f64(rand::random())).await;
+                stub.quic.send(stub.subject.address, syn);
+            });
+        }
+
+        let known = BTreeSet::from_iter(responder.digest.ids().map(|id| id.gossip_advertise_addr));
         let unknown = stubs.iter().filter(|stub| !known.contains(&stub.advertise()));
         unknown.take(ANNOUNCED_MAX).for_each(|stub| stub.announce.notify_one());
     }
     Ok(())
 }
 
-/// Increases the heartbeats of all stubs in an encoded SYN. Returns the addresses in the digest, and the offset at
-/// which the digest ends.
-fn advance_heartbeats(syn: &mut [u8], subject: SocketAddr) -> Result<(BTreeSet<SocketAddr>, usize)> {
-    let (mut known, mut at) = (BTreeSet::new(), 6);
-    for _ in 0..u16::from_le_bytes([syn[4], syn[5]]) {
-        let mut rest = &syn[at..];
-        let address = ChitchatId::deserialize(&mut rest)?.gossip_advertise_addr;
-        at = syn.len() - rest.len();
-        let heartbeat =
-            u64::deserialize(&mut rest)? + rand::random_range(1..4) * u64::from(address != subject);
-        syn[at..at + 8].copy_from_slice(&heartbeat.to_le_bytes());
-        // Skip the heartbeat and two version numbers, 8 bytes each.
-        at += 24;
-        known.insert(address);
-    }
-    Ok((known, at))
-}
-
-/// The messages that the stubs send for each gossip round that the agent under test starts.
+/// The messages that the stubs send for each gossip round that chitchat starts.
 pub struct StubRound {
     /// The reply.
     pub syn_ack: ChitchatEnvelope,
     /// The start of a stub's own round.
     pub syn: ChitchatEnvelope,
-    /// The hosts in the subject's digest.
-    known: BTreeSet<SocketAddr>,
+}
+
+/// The same for a message of the agent, encoded.
+#[derive(Default)]
+struct StubMessages {
+    reply: Option<Envelope>,
+    syn: Option<Envelope>,
 }
 
 /// Builds the stubs' messages.
 pub struct Responder {
     subject: SocketAddr,
     codec: Codec,
+    digest: SharedDigest,
 }
 
 impl Responder {
     pub async fn open(subject: SocketAddr) -> Result<Self> {
-        Ok(Self { subject, codec: Codec::open().await? })
+        Ok(Self { subject, codec: Codec::open().await?, digest: SharedDigest::default() })
     }
 
     /// Returns `None` unless the envelope starts a round.
     pub async fn respond(&mut self, envelope: ChitchatEnvelope) -> Result<Option<StubRound>> {
-        if !matches!(envelope.message, ChitchatMessage::Syn { .. }) {
-            return Ok(None);
-        }
-        let mut syn =
-            self.codec.encode(ChitchatEnvelope { version: ProtocolVersion::V0, ..envelope }).await?;
-        let (known, digest_end) = advance_heartbeats(&mut syn, self.subject)?;
-        let syn_ack = self.decode(&[&HEADER, &[1][..], &syn[4..digest_end], &[0]].concat()).await?;
-        advance_heartbeats(&mut syn, self.subject)?;
-        Ok(Some(StubRound { syn_ack, syn: self.decode(&syn).await?, known }))
+        let ChitchatMessage::Syn { cluster_id, .. } = &envelope.message else { return Ok(None) };
+        let region = cluster_id.clone();
+        self.read(envelope).await?;
+
+        let syn_ack = self.next_whole(RoundMessage::SynAck, &region).await?;
+        let syn = self.next_whole(RoundMessage::Syn, &region).await?;
+        Ok(Some(StubRound { syn_ack, syn }))
     }
 
-    /// Decodes a message, and sets the protocol version so that it is sent compressed, like an agent's messages.
-    async fn decode(&mut self, bytes: &[u8]) -> Result<ChitchatEnvelope> {
-        Ok(ChitchatEnvelope { version: ProtocolVersion::V1, ..self.codec.decode(bytes).await? })
+    /// Answers as an agent would: in the same form, and with a whole digest after a mismatch.
+    async fn respond_to_agent(&mut self, envelope: Envelope, region: &str) -> Result<StubMessages> {
+        let bytes = match envelope {
+            Envelope::Short(bytes) => return self.respond_to_short(&bytes, region).await,
+            Envelope::Bytes(bytes) => bytes,
+            Envelope::Value(..) => anyhow::bail!("QUIC carries no values"),
+        };
+        let envelope = self.codec.decode(&bytes).await?;
+        if matches!(envelope.message, ChitchatMessage::SynAck { .. }) {
+            self.read(envelope).await?;
+            return Ok(StubMessages::default());
+        }
+
+        let Some(round) = self.respond(envelope).await? else { return Ok(StubMessages::default()) };
+        Ok(StubMessages {
+            reply: Some(self.encode(round.syn_ack).await?),
+            syn: Some(self.encode(round.syn).await?),
+        })
+    }
+
+    async fn respond_to_short(&mut self, bytes: &[u8], region: &str) -> Result<StubMessages> {
+        match self.digest.expand(bytes) {
+            Some(RoundMessage::Syn) => {
+                let reply = self.next_short(RoundMessage::SynAck);
+                Ok(StubMessages { reply: Some(reply), syn: Some(self.next_short(RoundMessage::Syn)) })
+            }
+            Some(RoundMessage::SynAck) => Ok(StubMessages::default()),
+            None => {
+                let syn = self.next_whole(RoundMessage::Syn, region).await?;
+                Ok(StubMessages { reply: Some(self.encode(syn).await?), syn: None })
+            }
+        }
+    }
+
+    async fn read(&mut self, envelope: ChitchatEnvelope) -> Result<()> {
+        let plain = self.codec.encode(ChitchatEnvelope { version: ProtocolVersion::V0, ..envelope }).await?;
+        self.digest = SharedDigest::read(&plain)?;
+        Ok(())
+    }
+
+    fn next_short(&mut self, message: RoundMessage) -> Envelope {
+        self.digest.advance(self.subject);
+        self.digest.short(message)
+    }
+
+    /// Its protocol version makes it travel compressed, like an agent's messages.
+    async fn next_whole(&mut self, message: RoundMessage, region: &str) -> Result<ChitchatEnvelope> {
+        self.digest.advance(self.subject);
+        let envelope = self.codec.decode(&self.digest.whole(message, region)).await?;
+        Ok(ChitchatEnvelope { version: ProtocolVersion::V1, ..envelope })
+    }
+
+    async fn encode(&mut self, envelope: ChitchatEnvelope) -> Result<Envelope> {
+        Ok(Envelope::Bytes(self.codec.encode(envelope).await?.into()))
     }
 }

@@ -206,7 +206,8 @@ pub fn member(host: usize, number: usize, counter: u64, state: MemberState) -> R
 /// A host's initial records. A host without members publishes no network record.
 fn records(number: usize, members: usize) -> anyhow::Result<Vec<Record>> {
     let vtep = SocketAddr::new(address_of(number as u16).ip(), 4789);
-    let host = HostRecord { counter: 1, ..HostRecord::new(name(number)?, vtep, 1500) };
+    let host = HostRecord { counter: 1, ..HostRecord::new(name(number)?, vtep, 1500) }
+        .with_version(env!("CARGO_PKG_VERSION"));
     let members = (0..members).map(|at| member(number, at, 1, MemberState::Ready));
     let members: Vec<Record> = members.collect();
     let network = (!members.is_empty()).then(network_record);
