@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::record::{HostRecord, Record};
-use gossip::testing::{Link, MemoryNetwork};
+use gossip::stand_in::LinkId;
+use gossip::testing::{Delay, Link, MemoryNetwork};
 use gossip::{Change, Config, Counters, Gossip, JoinAttempt, Liveness, Timings};
 use tokio::time::{Instant, sleep};
 
@@ -23,6 +24,8 @@ enum Role {
     Ordinary,
     /// An ordinary host that says that it runs 0.9.0.
     Old,
+    Relay,
+    Remote,
 }
 
 struct IdleRegion {
@@ -77,7 +80,10 @@ impl IdleRegion {
     }
 
     fn address(&self, number: usize) -> SocketAddr {
-        address(number)
+        match self.roles[number] {
+            Role::Remote => LinkId::of(&host_id(&name(number))).address(),
+            Role::Ordinary | Role::Old | Role::Relay => address(number),
+        }
     }
 
     async fn start(&mut self, number: usize) {
@@ -92,7 +98,8 @@ impl IdleRegion {
         let wire = self.network.wire(&REGION.parse().unwrap(), &id, self.address(number));
 
         let release = if self.roles[number] == Role::Old { "0.9.0" } else { env!("CARGO_PKG_VERSION") };
-        let record = HostRecord { counter: 1, ..HostRecord::new(id, address(number), 1500) };
+        let links = Some(Vec::from_iter((self.roles[number] == Role::Relay).then(|| address(number))));
+        let record = HostRecord { counter: 1, links, ..HostRecord::new(id, address(number), 1500) };
         let records = vec![Record::Host(record.with_version(release))];
         let attempt = JoinAttempt::probe(config, wire).await.unwrap();
         self.hosts[number] = Some(attempt.join(records, |_| Ok(())).await.unwrap().0);
@@ -250,4 +257,85 @@ async fn no_host_is_suspected_when_a_tenth_of_all_messages_is_lost() {
     let region = IdleRegion::of(&[Role::Ordinary; 8], INTERVAL).await;
     region.network.set_links(Link { loss: 0.1, ..Link::default() });
     region.expect_no_suspicion(3 * MINUTE).await;
+}
+
+/// Two relays, two ordinary hosts, and remote hosts.
+fn with_remote_hosts(count: usize) -> Vec<Role> {
+    [vec![Role::Relay, Role::Relay, Role::Ordinary, Role::Ordinary], vec![Role::Remote; count]].concat()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remote_host_takes_part_in_one_round_per_interval_however_large_its_region() {
+    for count in [1, 16] {
+        let region = IdleRegion::of(&with_remote_hosts(count), INTERVAL).await;
+        for host in &region.traffic().await[4..] {
+            assert!((120..=132).contains(&host.digests) && host.mismatched == 0, "{count}: {host:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_remote_host_is_noticed_within_the_detection_time() {
+    let mut region = IdleRegion::of(&with_remote_hosts(6), INTERVAL).await;
+    for number in [9, 8, 7, 2] {
+        region.crash(number);
+        assert!(region.time_until(number, Liveness::Dead).await <= 12 * INTERVAL, "host {number}");
+        region.expect_no_suspicion(SETTLING).await;
+    }
+}
+
+/// n0-computer/iroh#4319: a host was unreachable for 30 s after its home relay had died.
+#[tokio::test(start_paused = true)]
+async fn nobody_is_suspected_when_the_partner_of_the_remote_hosts_dies() {
+    for interval in [INTERVAL, 4 * INTERVAL] {
+        for phase in [0.0, 0.3, 0.6, 0.9] {
+            let mut region = IdleRegion::of(&with_remote_hosts(6), interval).await;
+            sleep(interval.mul_f64(phase)).await;
+
+            region.crash(0);
+            // Until their links to the dead relay have closed, remote hosts reach only the other relay.
+            for remote in 4..10 {
+                for other in 2..10 {
+                    region.network.cut(region.address(remote), region.address(other));
+                    region.network.cut(region.address(other), region.address(remote));
+                }
+            }
+            region.expect_no_suspicion(Duration::from_secs(3)).await;
+            region.network.heal();
+            region.expect_no_suspicion(SETTLING).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn remote_hosts_stay_alive_if_their_partner_hears_only_them() {
+    let region = IdleRegion::of(&with_remote_hosts(3), INTERVAL).await;
+    for other in 1..4 {
+        region.network.cut(region.address(0), region.address(other));
+        region.network.cut(region.address(other), region.address(0));
+    }
+    region.expect_no_suspicion(MINUTE).await;
+}
+
+/// QUIC repeats a lost message after about two round trips. scylladb/scylladb#2861: hosts flapped between up and down.
+#[tokio::test(start_paused = true)]
+async fn no_remote_host_is_suspected_on_lines_that_lose_a_tenth_of_their_packets() {
+    let region = IdleRegion::of(&with_remote_hosts(6), INTERVAL).await;
+    let line = Link::of(Delay::Fixed(Duration::from_millis(40)));
+    region.network.set_links(Link { loss: 0.1, loss_delay: Some(Duration::from_millis(200)), ..line });
+    region.expect_no_suspicion(5 * MINUTE).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_remote_host_keeps_its_partner_although_answers_take_longer_than_an_interval() {
+    let region = IdleRegion::of(&with_remote_hosts(1), INTERVAL).await;
+    let satellite = Link::of(Delay::Fixed(Duration::from_millis(350)));
+    for other in 0..4 {
+        region.network.set_link(region.address(4), region.address(other), satellite.clone());
+        region.network.set_link(region.address(other), region.address(4), satellite.clone());
+    }
+    region.expect_no_suspicion(SETTLING).await;
+
+    let traffic = region.traffic().await[4];
+    assert!(traffic.digests <= 132, "{traffic:?}");
 }

@@ -24,6 +24,7 @@ use crate::id::HostId;
 use crate::records::owner::{Owner, shared_node_id};
 use crate::records::record::{HostRecord, Record};
 use crate::records::seal::SealVerifier;
+use crate::records::stand_in::is_stand_in;
 use crate::records::view::{RecordSource, RegionMemory, View};
 use crate::replication::eager::{EagerPush, Pull};
 use crate::replication::merge::{GenerationHeartbeat, ViewBuilder};
@@ -193,7 +194,7 @@ impl GossipTask {
     pub(crate) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let wire = self.context.wire.clone();
         let mut check = Box::pin(time::sleep_until(Instant::now()));
-        let mut intervals = ticks(self.context.config.interval);
+        let mut intervals = ticks(self.round_period());
         let mut ended = Box::pin(self.replica.ended());
         let mut trust = self.trust().subscribe();
         // The trust store may have changed since the view was built.
@@ -346,6 +347,11 @@ impl GossipTask {
             self.view_published_at = Instant::now();
             self.views.send_replace(view);
         }
+    }
+
+    fn round_period(&self) -> Duration {
+        let config = &self.context.config;
+        if is_stand_in(config.advertise) { config.timings.partner_period() } else { config.interval }
     }
 
     fn check_pause(&self) -> Duration {

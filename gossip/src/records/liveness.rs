@@ -81,6 +81,12 @@ impl Timings {
             grace: Duration::from_secs(4 * 60),
         }
     }
+
+    /// The time between a remote host's rounds. Its heartbeats pause for three of these when its relay dies, and it is a
+    /// suspect after four. One gossip interval by default.
+    pub(crate) fn partner_period(&self) -> Duration {
+        self.silence_min / 8
+    }
 }
 
 /// One reading of a host's heartbeat from chitchat, across all of the host's generations.
@@ -203,11 +209,12 @@ impl LivenessTracker {
         self.live_since.is_some() && now < self.heartbeat_at + timeout
     }
 
-    /// Whether the host is still alive, but half of chitchat's timeout has passed. Gossip is random, so that happens to
-    /// healthy hosts too. A direct contact then keeps them from being suspected.
-    pub(crate) fn is_late(&self, now: Instant) -> bool {
-        self.liveness == Liveness::Alive
-            && self.timeout.is_some_and(|timeout| now >= self.heartbeat_at + timeout / 2)
+    /// Whether the host is still alive, but half of chitchat's timeout has passed, or two and a half partner periods. Gossip
+    /// is random, so that happens to healthy hosts too. A direct contact then keeps them from being suspected.
+    pub(crate) fn is_late(&self, now: Instant, timings: &Timings) -> bool {
+        let Some(timeout) = self.timeout else { return false };
+        let silence = (timeout / 2).min(timings.partner_period() * 5 / 2);
+        self.liveness == Liveness::Alive && now >= self.heartbeat_at + silence
     }
 
     /// Whether the host has been dead for long enough to be removed if it is ephemeral: by default, for 5 min.

@@ -267,7 +267,7 @@ impl ViewBuilder {
 
     /// Gossip addresses of the hosts that are alive, but whose heartbeats are late.
     pub(crate) fn late(&self, now: Instant) -> impl Iterator<Item = SocketAddr> {
-        let late = self.hosts.values().filter(move |track| track.tracker.is_late(now));
+        let late = self.hosts.values().filter(move |track| track.tracker.is_late(now, &self.timings));
         late.filter_map(|track| Some(track.accepted()?.address))
     }
 

@@ -112,9 +112,9 @@ impl GossipTask {
             }
             let known = view.remaining_hosts().map(|(_, host)| host.address).filter(|_| !view.complete);
             // Skip a seed that is known to be alive. Otherwise all hosts of the region would keep contacting it.
-            let is_needed =
-                |address: &SocketAddr| !view.complete || !self.builder.reachable().contains(address);
-            if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng()).filter(is_needed) {
+            if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng())
+                && !(view.complete && self.is_known_alive(address))
+            {
                 self.rounds.start(address, DigestForm::Whole);
             }
         }
@@ -142,6 +142,12 @@ impl GossipTask {
             self.snapshot_request =
                 Some(Box::pin(async move { snapshot::fetch(&*wire, peers, generation_max).await }));
         }
+    }
+
+    /// A remote host's seed is the address at which it reaches a relay, which may not be the one that the relay advertises.
+    fn is_known_alive(&self, seed: SocketAddr) -> bool {
+        let mut alive = self.builder.view().hosts.values().filter(|host| host.liveness == Liveness::Alive);
+        self.builder.reachable().contains(&seed) || alive.any(|host| host.relay_addresses().contains(&seed))
     }
 
     /// Random hosts to ask about the whole region. A limited host is none, because it could leave out other networks' hosts.
