@@ -46,6 +46,7 @@ use super::wire::{
     Envelope, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, ReceivedEnvelope, ReceivedFrame,
     Request, RequestError, Wire,
 };
+use crate::records::stand_in::is_stand_in;
 use crate::trust::TrustStore;
 
 use crate::trust::identity::Identity;
@@ -340,6 +341,10 @@ impl Shared {
 
     fn send_digest(self: &Arc<Self>, to: SocketAddr, kind: Kind, bytes: Bytes) {
         self.counters.message("out", kind.label(), bytes.len());
+        let needs_links = is_stand_in(self.own.advertise) || is_stand_in(to);
+        if kind == Kind::ShortDigest && needs_links && self.links.send_short_digest(to, &bytes) {
+            return;
+        }
         if self.peer(to).queue(kind).push(bytes).is_some() {
             self.counters.dropped(kind.label());
         }

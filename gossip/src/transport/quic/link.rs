@@ -2,7 +2,8 @@
 //! or through a relay.
 //!
 //! Packets travel as [datagrams](crate::transport::datagram). Gossip has a second endpoint, whose packets travel on one
-//! stream of each link, so its TLS stays end to end and its connections outlive a change of path.
+//! stream of each link, so its TLS stays end to end and its connections outlive a change of path. A direct link is end to
+//! end itself, and carries short digests without that endpoint.
 
 mod attempt;
 mod dial;
@@ -31,7 +32,7 @@ pub use serve::LINKS_MAX;
 pub(super) use serve::accept;
 
 use self::relay::Egress;
-use self::table::{LinkTable, MessageKind};
+use self::table::{LINK_MESSAGE_BYTES_MAX, LinkTable, MessageKind, message};
 use super::Shared;
 use super::hello::DONE;
 use super::socket::Socket;
@@ -194,6 +195,15 @@ impl LinkState {
             None => table.claimant(address),
         });
         id.filter(|id| table.route(*id).is_some())
+    }
+
+    /// Sends a short digest on the direct link to that host. Returns false if no such link takes it.
+    pub(super) fn send_short_digest(&self, address: SocketAddr, digest: &[u8]) -> bool {
+        let Some(host) = self.host_at(address) else { return false };
+        let table = self.table.borrow();
+        let Some(link) = table.direct(host) else { return false };
+        digest.len() <= LINK_MESSAGE_BYTES_MAX
+            && link.outbox.try_send(message(MessageKind::ShortDigest as u8, host, digest)).is_ok()
     }
 
     /// The round-trip time of the links to that host.

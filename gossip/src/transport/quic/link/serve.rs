@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use super::LinkSocket;
 use super::receive::receive_packets;
 use super::relay;
-use super::table::{MessageKind, OpenLink, RELAYED};
+use super::table::{LINK_MESSAGE_BYTES_MAX, MessageKind, OpenLink, RELAYED};
 use crate::records::stand_in::LinkId;
 use crate::transport::datagram::Dropped;
 use crate::transport::quic::hello::{DONE, Ended, LinkHello};
-use crate::transport::quic::peer::Established;
-use crate::transport::quic::serve::read_message;
+use crate::transport::quic::peer::{Established, Kind};
+use crate::transport::quic::serve::{deliver, read_message};
 use crate::transport::quic::stream::Backlog;
 use crate::transport::quic::{Shared, distrust};
 use crate::transport::wire::Rejection;
@@ -27,8 +27,6 @@ use crate::transport::wire::Rejection;
 pub const LINKS_MAX: usize = 256;
 /// Capacity of a link's queue of messages.
 const OUTBOX_MAX: usize = 512;
-/// Longest message other than a roster, in bytes.
-const MESSAGE_BYTES_MAX: usize = 1500;
 
 /// Serves a connection that another host has opened as a link.
 pub(crate) async fn accept(
@@ -194,11 +192,19 @@ async fn read_messages(shared: &Arc<Shared>, open: &OpenLink, stream: RecvStream
             },
             // A newer agent may send other kinds.
             None => {}
-            Some(_) if body.len() > MESSAGE_BYTES_MAX => shared.counters.link_dropped(Dropped::Malformed),
+            Some(_) if body.len() > LINK_MESSAGE_BYTES_MAX => {
+                shared.counters.link_dropped(Dropped::Malformed)
+            }
             Some(MessageKind::Prefix) => match postcard::from_bytes(&body) {
                 Ok(offer) => open.prefixes.lock().add(offer),
                 Err(_) => shared.counters.link_dropped(Dropped::Malformed),
             },
+            Some(MessageKind::ShortDigest) if is_relayed || host != state.own => {
+                shared.counters.link_dropped(Dropped::Malformed)
+            }
+            Some(MessageKind::ShortDigest) => {
+                deliver(shared, &open.established.hello, Kind::ShortDigest, body.into())
+            }
             Some(kind) if !is_relayed && host != state.own => {
                 relay::forward_message(shared, link, kind, host, &body)
             }

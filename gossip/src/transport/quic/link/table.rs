@@ -49,15 +49,21 @@ pub(super) enum MessageKind {
     Roster = 4,
     /// A number for the prefix of packets on this link.
     Prefix = 5,
+    /// A short digest for the other end of the link. No relay passes it on: it would be able to forge it.
+    ShortDigest = 6,
 }
 
+/// Longest message other than a roster, in bytes.
+pub(super) const LINK_MESSAGE_BYTES_MAX: usize = 1500;
 /// Set in the kind of a message that a relay has passed on. `host` is then the sender instead of the receiver.
 pub(super) const RELAYED: u8 = 0x80;
 
 impl MessageKind {
     pub(super) fn of(byte: u8) -> Option<MessageKind> {
         use MessageKind::*;
-        [Gossip, Knock, Dial, Roster, Prefix].into_iter().find(|kind| *kind as u8 == byte & !RELAYED)
+        [Gossip, Knock, Dial, Roster, Prefix, ShortDigest]
+            .into_iter()
+            .find(|kind| *kind as u8 == byte & !RELAYED)
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::table::{OpenLink, RELAYED, message};
+use super::table::{OpenLink, RELAYED};
 use super::*;
 use crate::fixtures::patience;
 use crate::transport::quic::Quic;
 use crate::transport::quic::tests::links::{remote, until};
 use crate::transport::quic::tests::{answer, authority, bind, identity};
-use crate::transport::wire::{Rejection, RequestError, Wire as _};
+use crate::transport::wire::{Envelope, Rejection, RequestError, Wire as _};
 
 /// The length of a message's kind, host and length.
 const HEADER_BYTES: usize = 11;
@@ -104,4 +104,38 @@ async fn a_relay_cannot_ask_or_answer_in_the_name_of_another_host() {
         let rejection = Rejection::Protocol("a relay passes relay off as another host".into());
         assert_eq!(error, RequestError::Rejected(rejection), "asking: {is_asking}");
     }
+}
+
+async fn next_short_digest(host: &Quic) -> (String, Bytes) {
+    let received = in_time(host.recv()).await.unwrap();
+    let Envelope::Short(digest) = received.envelope else { panic!("{received:?}") };
+    (received.host.to_string(), digest)
+}
+
+#[tokio::test]
+async fn a_short_digest_needs_a_second_connection_only_through_a_relay() {
+    let [relay, x, y] = relayed_pair().await;
+    let digest = Bytes::from_static(b"digest");
+
+    x.send(relay.advertise(), Envelope::Short(digest.clone()));
+    assert_eq!(next_short_digest(&relay).await, ("x".to_owned(), digest.clone()));
+    relay.send(x.advertise(), Envelope::Short(digest.clone()));
+    assert_eq!(next_short_digest(&x).await, ("relay".to_owned(), digest.clone()));
+    assert_eq!(x.shared.inner.open_connections(), 0);
+
+    x.send(y.advertise(), Envelope::Short(digest.clone()));
+    assert_eq!(next_short_digest(&y).await, ("x".to_owned(), digest));
+    assert_eq!(x.shared.inner.open_connections(), 1);
+}
+
+#[tokio::test]
+async fn a_relay_cannot_send_a_short_digest_in_the_name_of_another_host() {
+    let [relay, x, y] = relayed_pair().await;
+    let link = relay.shared.links.table.borrow().direct(y.shared.links.own).unwrap().clone();
+    let forged = message(MessageKind::ShortDigest as u8 | RELAYED, x.shared.links.own, b"forged");
+    link.outbox.send(forged).await.unwrap();
+
+    relay.send(y.advertise(), Envelope::Short(Bytes::from_static(b"own")));
+    assert_eq!(next_short_digest(&y).await, ("relay".to_owned(), Bytes::from_static(b"own")));
+    assert_eq!(y.counters().get("link_drops_total", &[("reason", "malformed")]), 1);
 }
