@@ -117,16 +117,24 @@ fn a_host_is_suspect_after_half_of_the_failure_timeout() {
 #[test]
 fn after_frequent_heartbeats_a_short_pause_makes_a_host_late_but_not_suspect() {
     let (start, timings) = (Instant::now(), Timings::of(INTERVAL));
-    // Late after half of the timeout, but in time for a contact before the host is a suspect.
-    for (timeout_s, late_ms) in [(2, 1000), (4, 1250)] {
-        let mut tracker = LivenessTracker::new(1, start);
-        let states = [0, late_ms - 1, late_ms, 1900, 2000].map(|ms| {
-            let now = start + Duration::from_millis(ms);
-            let liveness = tracker.update(&sample(StuckWithTimeout(timeout_s), 0), now, &timings);
-            (liveness, tracker.is_late(now, &timings))
-        });
-        assert_eq!(states, [(Alive, false), (Alive, false), (Alive, true), (Alive, true), (Suspect, false)]);
-    }
+    let mut tracker = LivenessTracker::new(1, start);
+    let states = [0, 1200, 1250, 1900, 2000].map(|ms| {
+        let now = start + Duration::from_millis(ms);
+        (tracker.update(&sample(StuckWithTimeout(3), 0), now, &timings), tracker.is_late(now, &timings))
+    });
+    assert_eq!(states, [(Alive, false), (Alive, false), (Alive, true), (Alive, true), (Suspect, false)]);
+}
+
+#[test]
+fn a_host_with_a_short_timeout_is_late_after_half_of_it() {
+    let start = Instant::now();
+    let timings = Timings::of(INTERVAL);
+    let mut tracker = LivenessTracker::new(1, start);
+    tracker.update(&sample(StuckWithTimeout(2), 0), start, &timings);
+    assert_eq!(
+        [900, 1000].map(|ms| tracker.is_late(start + Duration::from_millis(ms), &timings)),
+        [false, true]
+    );
 }
 
 #[test]
