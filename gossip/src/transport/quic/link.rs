@@ -11,6 +11,7 @@ mod inner;
 mod receive;
 mod relay;
 mod serve;
+mod silence;
 mod table;
 #[cfg(test)]
 mod tests;

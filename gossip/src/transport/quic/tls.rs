@@ -34,9 +34,11 @@ const CONNECTION_ID_BYTES: usize = 8;
 const LINK_ALPN: &[u8] = b"warren-link/1";
 /// The start of a link's first connection id. quinn needs a connection's parameters before it knows the ALPN.
 pub(super) const LINK_MARK: &[u8] = b"wr-link";
-/// Keep-alives hold NAT mappings open, and show the other side a new one.
-const LINK_KEEP_ALIVE: Duration = Duration::from_secs(1);
-const LINK_IDLE_TIMEOUT_MS: u32 = 3000;
+/// Keep-alives hold NAT mappings open. Some routers forget one after 20 s.
+const LINK_KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Only a last resort: `link::silence` closes a dead link. An agent before 0.10.0 sets 3 s, which then holds for both ends,
+/// and sends a keep-alive every second.
+const LINK_IDLE_TIMEOUT_MS: u32 = 45_000;
 pub(super) const LINK_QUEUE_BYTES: usize = 2 << 20;
 /// The UDP payload that PPPoE carries over IPv4. A [compressed](crate::transport::prefixes) packet of the full size fits in.
 const LINK_PAYLOAD_BYTES: u16 = 1464;

@@ -157,6 +157,7 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
         let (plan, now) = (plans.borrow_and_update().clone(), Instant::now());
         let is_busy = {
             let table = tables.borrow_and_update();
+            table.check_silence(now);
             let targets = DialTarget::all(&plan, &table, (state.own, state.local));
             redials.retain(|target, _| targets.contains(target));
             for target in &targets {
@@ -209,9 +210,16 @@ fn answer_knock(shared: &Arc<Shared>, host: LinkId, kind: MessageKind) {
         if kind == MessageKind::Dial {
             time::sleep(HEAD_START).await;
         }
-        if state.table.borrow().direct(host).is_some() {
-            return;
+        let link = state.table.borrow().direct(host).cloned();
+        if let Some(link) = link {
+            // The other host has given this link up, unless its knock is older than the link.
+            let is_new = link.established.opened_at.elapsed() < 2 * HANDSHAKE_BOUND;
+            if link.established.answers().await || is_new {
+                return;
+            }
+            link.established.connection.close(DONE, b"silent");
         }
+
         let addresses = candidates(&state.table.borrow(), state.own, state.local, host);
         if kind == MessageKind::Knock {
             state.table.borrow().send(MessageKind::Dial, host, &[]);

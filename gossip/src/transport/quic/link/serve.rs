@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use super::LinkSocket;
 use super::receive::receive_packets;
 use super::relay;
+use super::silence::SilenceWatch;
 use super::table::{LINK_MESSAGE_BYTES_MAX, MessageKind, OpenLink, RELAYED};
-use crate::records::stand_in::LinkId;
+use crate::records::stand_in::{LinkId, is_stand_in};
 use crate::transport::datagram::Dropped;
 use crate::transport::quic::hello::{DONE, Ended, LinkHello};
 use crate::transport::quic::peer::{Established, Kind};
@@ -73,6 +74,7 @@ pub(super) async fn open(
     }
     let ((outbox, queued), id) = (mpsc::channel(OUTBOX_MAX), LinkId::of(&established.hello.host));
     tracing::debug!(host = %established.hello.host, address = %sees, ?socket, "opened a link");
+    let is_metered = is_stand_in(shared.own.advertise) || is_stand_in(established.hello.advertise);
     let link = Arc::new(OpenLink {
         id,
         established,
@@ -82,11 +84,16 @@ pub(super) async fn open(
         cutter: Mutex::default(),
         prefixes: Mutex::default(),
         outbox,
+        silence: Mutex::new(SilenceWatch::new(is_metered, Instant::now())),
     });
     shared.links.change(|table| {
-        // Only one side closes spare links, or each might close the one that the other keeps.
-        if shared.links.own < id {
-            table.all_to(id).iter().for_each(|old| old.established.connection.close(DONE, b"duplicate"));
+        for old in table.all_to(id) {
+            // Only one side closes spare links, or each might close the one that the other keeps.
+            if shared.links.own < id {
+                old.established.connection.close(DONE, b"duplicate");
+            } else {
+                old.ping();
+            }
         }
         table.add(link.clone());
     });
@@ -191,7 +198,7 @@ async fn read_messages(shared: &Arc<Shared>, open: &OpenLink, stream: RecvStream
                 _ => shared.counters.link_dropped(Dropped::Malformed),
             },
             // A newer agent may send other kinds.
-            None => {}
+            None | Some(MessageKind::Ping) => {}
             Some(_) if body.len() > LINK_MESSAGE_BYTES_MAX => {
                 shared.counters.link_dropped(Dropped::Malformed)
             }

@@ -9,13 +9,15 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
+use super::silence::{LinkAction, LinkSample, SilenceWatch};
 use super::{LinkPlan, LinkRoute, LinkSocket};
 use crate::id::HostId;
 use crate::records::stand_in::{LinkId, is_private};
 use crate::transport::datagram::{Cutter, Dropped, PACKET_BYTES_MAX, PacketLabel};
 use crate::transport::prefixes::Prefixes;
-use crate::transport::quic::hello::LinkHello;
+use crate::transport::quic::hello::{DONE, LinkHello};
 use crate::transport::quic::peer::Established;
 use crate::transport::quic::stream::Backlog;
 use crate::transport::quic::tls::LINK_QUEUE_BYTES;
@@ -34,6 +36,7 @@ pub(super) struct OpenLink {
     pub(super) prefixes: Mutex<Prefixes>,
     /// Messages for the link's stream.
     pub(super) outbox: mpsc::Sender<Bytes>,
+    pub(super) silence: Mutex<SilenceWatch>,
 }
 
 /// What a message on a link's stream is for.
@@ -51,6 +54,8 @@ pub(super) enum MessageKind {
     Prefix = 5,
     /// A short digest for the other end of the link. No relay passes it on: it would be able to forge it.
     ShortDigest = 6,
+    /// Asks only for QUIC's acknowledgement, so an agent need not know this kind.
+    Ping = 7,
 }
 
 /// Longest message other than a roster, in bytes.
@@ -61,7 +66,7 @@ pub(super) const RELAYED: u8 = 0x80;
 impl MessageKind {
     pub(super) fn of(byte: u8) -> Option<MessageKind> {
         use MessageKind::*;
-        [Gossip, Knock, Dial, Roster, Prefix, ShortDigest]
+        [Gossip, Knock, Dial, Roster, Prefix, ShortDigest, Ping]
             .into_iter()
             .find(|kind| *kind as u8 == byte & !RELAYED)
     }
@@ -105,6 +110,13 @@ impl LinkTable {
     /// The link that is used for each linked host.
     pub(super) fn links(&self) -> impl Iterator<Item = &Arc<OpenLink>> {
         self.links.values().filter_map(|links| links.last())
+    }
+
+    /// Pings the links that are too quiet, and closes those that no longer answer.
+    pub(super) fn check_silence(&self, now: Instant) {
+        for link in self.links.values().flatten() {
+            link.check_silence(now);
+        }
     }
 
     /// All links to one host, the newest last.
@@ -237,6 +249,32 @@ impl OpenLink {
             }
         }
         Ok(bytes)
+    }
+
+    /// Makes the link close unless the other host answers. A full outbox does that too.
+    pub(super) fn ping(&self) {
+        _ = self.outbox.try_send(message(MessageKind::Ping as u8, self.id, &[]));
+    }
+
+    fn check_silence(&self, now: Instant) {
+        let connection = &self.established.connection;
+        let quinn::ConnectionStats { frame_rx, frame_tx, path, .. } = connection.stats();
+        let sample = LinkSample {
+            received: frame_rx.acks + frame_rx.datagram + frame_rx.stream + frame_rx.ping,
+            received_packets: frame_rx.datagram,
+            sent: frame_tx.datagram + frame_tx.stream + frame_tx.ping + frame_tx.immediate_ack,
+            rtt: path.rtt,
+        };
+
+        let action = self.silence.lock().update(sample, now);
+        match action {
+            Some(LinkAction::Ping) => self.ping(),
+            Some(LinkAction::Close) => {
+                tracing::debug!(host = %self.established.hello.host, rtt = ?path.rtt, "a link does not answer");
+                connection.close(DONE, b"silent");
+            }
+            None => {}
+        }
     }
 
     /// Where the other host's packets come from now.

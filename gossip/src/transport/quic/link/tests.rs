@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::silence::SilenceWatch;
 use super::table::{OpenLink, RELAYED};
 use super::*;
 use crate::fixtures::patience;
@@ -39,6 +40,7 @@ fn intercept(relay: &Quic, from: &Quic, to: &Quic, tamper: impl Fn(Bytes) -> Vec
         cutter: Mutex::default(),
         prefixes: Mutex::default(),
         outbox,
+        silence: Mutex::new(SilenceWatch::new(true, Instant::now())),
     };
     relay.shared.links.change(|table| table.add(Arc::new(tapped)));
     relay.shared.spawn(async move {
