@@ -3,6 +3,7 @@
 //! The [projection](node_state::host::projection::LinkUse) chooses between VXLAN and a link. The
 //! [transport](gossip::quic::Links) chooses between a direct link and a relay.
 
+mod capacity;
 pub mod echoes;
 pub mod fault;
 mod findings;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::fault::{PathEvidence, PathFault};
 use super::plan::{relays, share_network, tcp_port};
 use super::report::PathKind;
-use super::{Paths, line_findings};
+use super::{Paths, capacity, line_findings};
 
 /// The engine repeats a handshake every second, and takes an answer to the last two.
 const RTT_MAX: Duration = Duration::from_secs(2);
@@ -37,6 +37,7 @@ pub(super) fn all(paths: &Paths, state: &AgentState) -> Vec<Finding> {
     findings.extend(line_findings::bad_lines(&state.here.host, &paths.lines()));
     findings.extend(other_vxlan_port(state));
     findings.extend(weak_relays(paths, state));
+    findings.extend(capacity::full_relays(&state.view));
     findings.extend(over_tcp(paths, state));
     findings.extend(silent_seeds(paths, state));
     findings
