@@ -5,3 +5,4 @@ pub mod findings;
 pub mod footprint;
 pub mod guide;
 pub mod map;
+pub mod suspicions;

@@ -40,6 +40,7 @@ pub struct Host {
     dir: PathBuf,
     netns: Netns,
     settings: Mutex<Vec<(String, String)>>,
+    log_filter: Mutex<Option<String>>,
     binary: Mutex<PathBuf>,
     agent: Mutex<Option<Child>>,
     containers: Mutex<u8>,
@@ -63,6 +64,7 @@ impl Host {
             has_default_route: false,
             netns,
             settings: Mutex::default(),
+            log_filter: Mutex::default(),
             binary: Mutex::new(process::warren()),
             agent: Mutex::default(),
             containers: Mutex::default(),
@@ -112,6 +114,11 @@ impl Host {
     /// Removes all overrides made with [`Host::set`].
     pub fn unset(&self) {
         lock(&self.settings).clear();
+    }
+
+    /// Sets the agent's `--log` for its next start.
+    pub fn set_log_filter(&self, filter: &str) {
+        *lock(&self.log_filter) = Some(filter.to_owned());
     }
 
     /// Switches this host to another `warren` binary: immediately for commands, and at the next start for the agent.
@@ -220,6 +227,9 @@ impl Host {
         command.arg("agent").arg("--config").arg(config);
         for (key, value) in lock(&self.settings).iter() {
             command.arg("--set").arg(format!("{key}={value}"));
+        }
+        if let Some(filter) = &*lock(&self.log_filter) {
+            command.arg("--log").arg(filter);
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         process::spawn(command).unwrap_or_else(|e| panic!("cannot start the agent on {}: {e}", self.name))

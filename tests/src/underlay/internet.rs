@@ -103,6 +103,13 @@ impl HomeSite {
         block(&self.router, packets);
     }
 
+    /// Makes the router forget a UDP mapping after this many seconds without a packet.
+    pub fn forget_mappings_after(&self, seconds: u32) {
+        for setting in ["nf_conntrack_udp_timeout", "nf_conntrack_udp_timeout_stream"] {
+            self.router.sysctl(&format!("net/netfilter/{setting}"), &seconds.to_string());
+        }
+    }
+
     /// Gives the site a new public address, which also ends all its NAT mappings.
     pub fn renumber(&self) {
         let (provider, own) = &self.addresses;

@@ -5,6 +5,7 @@ mod anywhere;
 mod certificates;
 mod drain;
 mod hosts;
+mod idle_links;
 mod invitations;
 mod lines;
 mod lost_ca;

@@ -56,6 +56,11 @@ mod v0_9_0 {
     }
 
     #[test]
+    fn no_mix_of_old_and_new_hosts_suspects_an_idle_one() {
+        upgrade::links::idle_in_every_mix(Release::V0_9_0);
+    }
+
+    #[test]
     fn a_guest_reaches_an_old_host_and_outlasts_a_rollback() {
         upgrade::guests::visit_beside(Release::V0_9_0);
     }
