@@ -40,5 +40,14 @@ pub fn measure() -> io::Result<Vec<Row>> {
 }
 
 fn row(Line { metric, value, unit, peer, peer_value, target }: Line) -> Row {
-    Row { metric, value, margin: None, unit, peer: peer.zip(peer_value), target: target.map(Target::AtMost) }
+    // Some recorded results are over 100 times today's.
+    Row {
+        metric,
+        value,
+        margin: None,
+        unit,
+        peer: peer.zip(peer_value),
+        is_peer_distant: true,
+        target: target.map(Target::AtMost),
+    }
 }

@@ -16,6 +16,7 @@ mod observation;
 mod outage;
 pub mod paths;
 mod peers;
+mod suspicions;
 mod threads;
 
 use std::env;

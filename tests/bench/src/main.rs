@@ -204,10 +204,7 @@ fn main() -> ExitCode {
 /// Prints the rows and appends them to `bench.jsonl`.
 fn report_rows(target: &Path, bench: &str, rows: &[Row]) -> io::Result<()> {
     report::table(rows);
-    // Some recorded results of convergence are over 100 times its own, and Serf really joins that much faster.
-    if !["convergence", "region"].contains(&bench) {
-        report::check_comparisons(rows)?;
-    }
+    report::check_comparisons(rows)?;
     let file = target.join("bench.jsonl");
     report::append(&file, bench, rows).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot append the results to {}: {error}", file.display()))

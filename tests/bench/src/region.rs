@@ -51,7 +51,8 @@ pub fn measure() -> io::Result<Vec<Row>> {
 
     let serf = RegionLife::run(&lab, AgentFleet::found(FleetProduct::Serf, &machines))?;
     let warren = RegionLife::run(&lab, AgentFleet::found(FleetProduct::Warren, &machines))?;
-    let compared = warren.rows.into_iter().zip(serf.rows).map(|(own, peer)| own.beside("Serf", peer.value));
+    let compared =
+        warren.rows.into_iter().zip(serf.rows).map(|(own, peer)| own.beside_distant("Serf", peer.value));
     Ok(compared.chain(warren.call_rows).collect())
 }
 

@@ -20,6 +20,8 @@ pub struct Row {
     pub unit: String,
     /// The baseline's name and value.
     pub peer: Option<(String, f64)>,
+    /// Whether the baseline does so much less that any ratio to it is plausible.
+    pub is_peer_distant: bool,
     /// Its target, if it has one.
     pub target: Option<Target>,
 }
@@ -41,7 +43,15 @@ impl Row {
 
     /// A result without a target.
     pub fn figure(metric: impl Into<String>, unit: &str, value: f64) -> Row {
-        Row { metric: metric.into(), value, margin: None, unit: unit.into(), peer: None, target: None }
+        Row {
+            metric: metric.into(),
+            value,
+            margin: None,
+            unit: unit.into(),
+            peer: None,
+            is_peer_distant: false,
+            target: None,
+        }
     }
 
     /// Sets an upper bound.
@@ -60,6 +70,11 @@ impl Row {
     pub fn beside(mut self, peer: &str, value: f64) -> Row {
         self.peer = Some((peer.to_owned(), value));
         self
+    }
+
+    /// Sets a baseline that is known to be a hundred times better or worse.
+    pub fn beside_distant(self, peer: &str, value: f64) -> Row {
+        Row { is_peer_distant: true, ..self.beside(peer, value) }
     }
 
     fn ratio(&self) -> Option<f64> {
@@ -190,7 +205,7 @@ const RATIO_MAX: f64 = 100.0;
 
 /// Rejects results with an implausible ratio to their baseline. Otherwise, a broken baseline would look like a win.
 pub fn check_comparisons(rows: &[Row]) -> io::Result<()> {
-    for Row { metric, value, unit, peer, .. } in rows {
+    for Row { metric, value, unit, peer, .. } in rows.iter().filter(|row| !row.is_peer_distant) {
         if let Some((name, other)) = peer
             && !(1.0 / RATIO_MAX..=RATIO_MAX).contains(&(value / other))
         {
@@ -210,5 +225,6 @@ mod tests {
         let check = |peer| check_comparisons(&[Row::figure("TCP", "Mbit/s", 2500.0).beside("peer", peer)]);
         assert!(check(400.0).is_ok());
         assert!([0.1, 0.0, f64::NAN, f64::INFINITY].into_iter().all(|peer| check(peer).is_err()));
+        assert!(check_comparisons(&[Row::figure("joins", "s", 90.0).beside_distant("peer", 0.7)]).is_ok());
     }
 }

@@ -72,9 +72,10 @@ impl MeteredRegion {
         let what = format!("idle remote host among {}, gossip every {} ms", self.hosts, self.interval_ms);
         Ok(vec![
             Row::figure(&what, "MB/day", own.mb_a_day)
-                .beside("Nebula", peer.mb_a_day)
+                .beside_distant("Nebula", peer.mb_a_day)
                 .at_most(self.target_mb),
-            Row::figure(what, "packets/s", own.packets_a_second).beside("Nebula", peer.packets_a_second),
+            Row::figure(what, "packets/s", own.packets_a_second)
+                .beside_distant("Nebula", peer.packets_a_second),
         ])
     }
 }

@@ -13,8 +13,8 @@ use tests::workloads::pulse::Pulse;
 use tests::{Attached, Container, Host, Lab, Netns, eventually, lab, seconds, want};
 
 use super::{
-    ROUND_S, TestPath, flow, is_only, lines, median, metered, nebula, rounds, run_rounds, test_path,
-    use_engine,
+    ROUND_S, TestPath, flow, is_only, lines, median, metered, nebula, rounds, run_rounds, suspicions,
+    test_path, use_engine,
 };
 use crate::report::{Row, ms};
 
@@ -26,13 +26,15 @@ const WAIT: Duration = seconds(40);
 type WebMember = (Container, Attached);
 
 /// The values of `PART`.
-pub const PARTS: [&str; 3] = ["perfect", "lines", "idle"];
+pub const PARTS: [&str; 4] = ["perfect", "lines", "idle", "suspicions"];
 
 /// Runs the benchmark.
 pub fn measure() -> io::Result<Vec<Row>> {
     need(&["iperf3", "ethtool", "nebula", "nebula-cert"]);
     let (is_whole, mut rows) = (!PARTS.into_iter().any(is_only), Vec::new());
-    for (part, measure) in PARTS.into_iter().zip([perfect_lines, lines::measure, metered::measure]) {
+    for (part, measure) in
+        PARTS.into_iter().zip([perfect_lines, lines::measure, metered::measure, suspicions::measure])
+    {
         if is_whole || is_only(part) {
             rows.extend(measure()?);
         }
