@@ -530,6 +530,12 @@ impl Cluster {
         self.hosts.iter().enumerate().filter_map(|(number, host)| Some((number, host, host.agent_state()?)))
     }
 
+    /// How many short digests with this outcome the running agents have received.
+    pub fn short_digests(&self, outcome: &str) -> u64 {
+        let agents = self.hosts.iter().filter_map(|host| host.agent.as_ref());
+        agents.map(|agent| agent.counters.get("gossip_short_digests_total", &[("outcome", outcome)])).sum()
+    }
+
     /// Adds the number of sent messages to the trace's hash, so that every message affects the hash.
     pub fn hash_traffic(&self) {
         for host in &self.hosts {

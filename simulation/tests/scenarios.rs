@@ -61,3 +61,17 @@ fn runs_that_once_failed_pass() {
         assert_passes(&[file.unwrap().path().to_str().unwrap()]);
     }
 }
+
+/// Otherwise no seed would prove anything about them.
+#[test]
+fn a_run_uses_short_digests_and_their_fallback() {
+    let arguments = ["--scenario", "partition", "--hosts", "4"];
+    let output = Command::new(env!("CARGO_BIN_EXE_simulation")).args(arguments).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+
+    for words in [" short digests matched", " did not,"] {
+        let (before, _) = text.split_once(words).unwrap();
+        let count: u64 = before.rsplit(' ').next().unwrap().parse().unwrap();
+        assert!(count > 0, "{text}");
+    }
+}

@@ -121,13 +121,15 @@ fn summary(runner: &Runner, seed: u64) -> String {
     let settled_after = runner.settled_after.iter().max().copied().unwrap_or_default();
     format!(
         "seed {seed}: {:.1} virtual s, {} hosts, {} attaches ({} failed, slowest {:.1} s), settled within {:.1} s, \
-         {rules}{} events, trace {:016x}",
+         {rules}{} short digests matched and {} did not, {} events, trace {:016x}",
         trace.elapsed().as_secs_f64(),
         runner.cluster.hosts.len(),
         model.attached,
         model.failed_attaches.len(),
         model.slowest_attach.as_secs_f64(),
         settled_after.as_secs_f64(),
+        runner.cluster.short_digests("matched"),
+        runner.cluster.short_digests("mismatched"),
         trace.count(),
         trace.hash()
     )
