@@ -15,11 +15,13 @@ use tests::{Lab, Netns, seconds};
 
 use self::fleet::{AgentFleet, FleetProduct};
 use crate::faults::failures;
-use crate::report::Row;
+use crate::report::{Row, Target};
 
 /// How long an idle region is measured, and how long it has settled before.
 const WINDOW: Duration = seconds(20);
 const SETTLING: Duration = seconds(10);
+/// What an idle host among 50 may send, in kB/s.
+const TARGET_IDLE_KB: f64 = 3.5;
 /// The busy threads on each core while the machine is overloaded.
 const OVERLOAD: usize = 16;
 
@@ -63,11 +65,11 @@ impl<'a> RegionLife<'a> {
             RegionLife { lab, fleet, rows: Vec::new(), call_rows: Vec::new(), servers: Vec::new() };
 
         life.fleet.join(1..3);
-        life.idle("3 idle hosts")?;
+        life.idle("3 idle hosts", None)?;
         life.join_all();
-        life.idle("all hosts idle")?;
+        life.idle("all hosts idle", (count <= 50).then_some(TARGET_IDLE_KB))?;
         life.start_servers();
-        let idle_rate = life.idle("idle, warren with a container each")?;
+        let idle_rate = life.idle("idle, warren with a container each", None)?;
 
         life.phase("a change reaches three hosts", |fleet| fleet.spread_change("news"));
         life.split_and_heal("a lost host", count - 1..count);
@@ -76,7 +78,7 @@ impl<'a> RegionLife<'a> {
                 fleet.restart(host..host + 1);
             }
         });
-        let rate = life.idle("after that restart")?;
+        let rate = life.idle("after that restart", None)?;
         life.add(
             Row::figure("after that restart: sent, to the idle rate", "x", rate / idle_rate).at_most(1.5),
         );
@@ -114,7 +116,7 @@ impl<'a> RegionLife<'a> {
     }
 
     /// Returns what each host sends, in kB/s.
-    fn idle(&mut self, what: &str) -> io::Result<f64> {
+    fn idle(&mut self, what: &str, target_kb: Option<f64>) -> io::Result<f64> {
         pause(SETTLING);
         let before = self.fleet.usage()?;
         pause(WINDOW);
@@ -123,7 +125,8 @@ impl<'a> RegionLife<'a> {
         let cpu = (after.cpu_s - before.cpu_s) * 1000.0 / WINDOW.as_secs_f64();
         let rate = (after.sent_bytes - before.sent_bytes) / 1000.0 / WINDOW.as_secs_f64();
         self.add(Row::figure(format!("{what}: CPU time of an agent"), "ms/s", cpu));
-        self.add(Row::figure(format!("{what}: sent by a host"), "kB/s", rate));
+        let sent = Row::figure(format!("{what}: sent by a host"), "kB/s", rate);
+        self.add(Row { target: target_kb.map(Target::AtMost), ..sent });
         Ok(rate)
     }
 

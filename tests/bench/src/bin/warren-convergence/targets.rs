@@ -101,8 +101,8 @@ fn region_rows(region: &RegionResult) -> Vec<Value> {
         _ => None,
     };
     let traffic = match hosts {
-        100 => Some(40_000.0),
-        1000 => Some(150_000.0),
+        100 => Some(14_000.0),
+        1000 => Some(14_400.0),
         _ => None,
     };
     let plain_1000 = |value| (hosts == 1000).then_some(("plain chitchat", value));
