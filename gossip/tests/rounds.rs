@@ -274,14 +274,34 @@ async fn a_remote_host_takes_part_in_one_round_per_interval_however_large_its_re
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_dead_remote_host_is_noticed_within_the_detection_time() {
-    let mut region = IdleRegion::of(&with_remote_hosts(6), INTERVAL).await;
-    for number in [9, 8, 7, 2] {
-        region.crash(number);
-        assert!(region.time_until(number, Liveness::Dead).await <= 12 * INTERVAL, "host {number}");
+/// The mean time until a crashed host is dead everywhere, over ten remote hosts and an ordinary one.
+async fn mean_detection_time(roles: &[Role]) -> Duration {
+    let mut region = IdleRegion::of(roles, INTERVAL).await;
+    // The failure detector keeps 100 heartbeats, and has to forget those of the start.
+    sleep(MINUTE).await;
+
+    let victims = Vec::from_iter((4..14).chain([2]));
+    let mut total = Duration::ZERO;
+    for number in &victims {
+        region.crash(*number);
+        let time = region.time_until(*number, Liveness::Dead).await;
+        assert!(time <= 12 * INTERVAL, "host {number}: {time:?}");
+        total += time;
         region.expect_no_suspicion(SETTLING).await;
     }
+    total / victims.len() as u32
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_host_is_noticed_as_soon_with_steady_partners_as_without() {
+    let mut roles = [with_remote_hosts(12), vec![Role::Ordinary; 8]].concat();
+    let with_partners = mean_detection_time(&roles).await;
+    roles[3] = Role::Old;
+    let without = mean_detection_time(&roles).await;
+
+    // Partners are random, so the means differ by chance.
+    let tolerance = Duration::from_millis(400);
+    assert!(with_partners <= without + tolerance, "{with_partners:?} against {without:?}");
 }
 
 /// n0-computer/iroh#4319: a host was unreachable for 30 s after its home relay had died.

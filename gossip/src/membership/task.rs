@@ -29,7 +29,7 @@ use crate::records::view::{RecordSource, RegionMemory, View};
 use crate::replication::eager::{EagerPush, Pull};
 use crate::replication::merge::{GenerationHeartbeat, ViewBuilder};
 use crate::replication::own::{Change, OwnRecords};
-use crate::replication::replica::{Repair, Replica, Rounds, States};
+use crate::replication::replica::{Repair, Replica, Rounds, States, StoredState};
 use crate::replication::snapshot::{Snapshot, SnapshotServer};
 use crate::transport::wire::Wire;
 use crate::trust::identity::OwnCertificate;
@@ -305,12 +305,8 @@ impl GossipTask {
         }
         self.builder.set_has_seeds(self.context.seeds.borrow().any());
         self.builder.record_contact(self.rounds.take_contacts(), now);
-        let heartbeat = |state| GenerationHeartbeat {
-            state,
-            heartbeat: state.heartbeat(),
-            timeout: states.timeout(state),
-        };
-        self.builder.update_liveness(states.iter().map(heartbeat), now);
+        let config = &self.context.config;
+        self.builder.update_liveness(states.iter().map(|state| heartbeat(config, &states, state)), now);
         self.superseded = match contact::is_superseded(&states) {
             true => self.superseded.or(Some(now)),
             false => None,
@@ -395,6 +391,15 @@ impl GossipTask {
             tracing::debug!("not all connections were closed in time");
         }
     }
+}
+
+/// What chitchat's failure detector says about one generation.
+fn heartbeat<'a>(config: &Config, states: &States, state: StoredState<'a>) -> GenerationHeartbeat<'a> {
+    let mut timeout = states.timeout(state);
+    if is_stand_in(config.advertise) || is_stand_in(state.address()) {
+        timeout = timeout.map(|timeout| config.timings.remote_timeout(timeout));
+    }
+    GenerationHeartbeat { state, heartbeat: state.heartbeat(), timeout }
 }
 
 fn ticks(period: Duration) -> time::Interval {

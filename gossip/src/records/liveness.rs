@@ -87,6 +87,12 @@ impl Timings {
     pub(crate) fn partner_period(&self) -> Duration {
         self.silence_min / 8
     }
+
+    /// Corrects chitchat's timeout between two hosts of which one is remote. With a single partner, heartbeats come half as
+    /// often, which would double the time until a death is noticed.
+    pub(crate) fn remote_timeout(&self, timeout: Duration) -> Duration {
+        timeout.min(self.silence_min).max(timeout / 2)
+    }
 }
 
 /// One reading of a host's heartbeat from chitchat, across all of the host's generations.
