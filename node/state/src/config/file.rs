@@ -110,7 +110,7 @@ struct GossipSection {
     /// The seeds' `relay.tcp_port`. `warren up` takes it from the token. Default: that of a relay which this host knows.
     seed_tcp_port: Option<u16>,
     /// Time between gossip rounds in milliseconds, 20 to 60000. Default: 500, or 1000 in a region of more than 500
-    /// hosts.
+    /// hosts. Set the same value on all hosts.
     interval_ms: Option<u64>,
     /// Whether this is a remote host: one that the others cannot dial, as behind NAT. Its seeds are relays. `warren up`
     /// finds that out.

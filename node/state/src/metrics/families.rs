@@ -155,7 +155,7 @@ pub(crate) const FAMILIES: &[Family] = &[
         "gossip_short_digests_total",
         Counter,
         &["outcome"],
-        "Short digests received; each that is `mismatched` costs a round with whole digests",
+        "Short gossip digests received: `matched`, or `mismatched` and repeated in full, as is normal after a change",
     ),
     family("gossip_snapshots_total", Counter, &["outcome"], "Snapshots requested or served, by outcome"),
     family("guest_drops_total", Counter, &["reason"], "Packets dropped at the guests' port, by reason"),
