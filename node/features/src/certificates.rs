@@ -198,6 +198,11 @@ impl Certificates {
         authority(&self.config.state_dir, Some(self.identity.key()), &self.identity.trust.current())
     }
 
+    /// Whether this host has an [`authority`](Self::authority) now.
+    pub fn can_issue(&self) -> bool {
+        matches!(self.authority(), Ok(Some(_)))
+    }
+
     /// The CA that invitation tokens refer to. During a rotation this is the old CA, which signed its successor.
     pub fn ca(&self) -> Option<CertificateDer<'static>> {
         self.identity.trust.current().authorities().cas.first().cloned()

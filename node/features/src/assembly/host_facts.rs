@@ -94,7 +94,7 @@ pub(super) async fn watch_host<K: Kernel>(
 /// Returns any problem with the certificate files, and whether this host can issue certificates.
 fn read_certificate(certificates: Option<&Certificates>) -> (Option<Finding>, bool) {
     let problem = certificates.and_then(Certificates::check);
-    (problem, certificates.is_some_and(|files| matches!(files.authority(), Ok(Some(_)))))
+    (problem, certificates.is_some_and(Certificates::can_issue))
 }
 
 /// Detects clock steps by comparing the wall clock with the monotonic clock.

@@ -115,6 +115,12 @@ pub(crate) fn update(local: &mut HostState, certificates: &Certificates) {
     let period = next_period(local, own, unix_s());
 
     let before = local.journal.host.issuer_contact.grace.clone();
+    let is_ending = before.is_some() && period.is_none();
+    // A copied key renews the certificate before the facts show that key. Only then can the others be readmitted.
+    if is_ending && !local.facts.issues && certificates.can_issue() {
+        return;
+    }
+
     if before != period {
         match (&before, &period) {
             (None, Some(period)) => tracing::info!(period.since_s, "no issuer has been heard for long"),

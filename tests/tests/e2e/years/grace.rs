@@ -166,6 +166,12 @@ fn a_copy_of_the_cas_key_renews_the_hosts_that_have_gone_on() {
     region.wait_until_going_on();
 
     wait_for_finding(region.host(1), ("issuer-missing", "copy that to"), seconds(30));
+    // An interrupted copy shows when the agent has read its files. The key then arrives long before the next reading.
+    fs::write(region.host(1).dir().join("state/ca.key"), "").unwrap();
+    eventually(seconds(30), "the agent has read the empty key", || {
+        let log = region.host(1).log();
+        want(log.contains("node_state::host: cannot issue certificates"), log)
+    });
     region.host(1).make_issuer();
     for place in OTHERS {
         wait_for_no_finding(region.host(place), "certificate-unusable", seconds(60));
