@@ -1,11 +1,12 @@
 //! Configuration of one host's gossip.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{WallClock, generation_max};
+use crate::id::{HostId, NetworkId};
 use crate::records::liveness::Timings;
 use crate::records::view::KnownHost;
 use crate::trust::identity::Identity;
@@ -25,6 +26,8 @@ pub struct Config {
     pub interval: Duration,
     /// The other hosts, as last saved to disk.
     pub known_hosts: Vec<KnownHost>,
+    /// The members that the previous agent served to the end. They may be newer than `known_hosts`.
+    pub served_members: Vec<ServedMember>,
     /// Lowest generation to use: one above the last stored one. It is ignored if other hosts would refuse it.
     pub generation_floor: u64,
     /// Time limits of failure detection.
@@ -33,6 +36,17 @@ pub struct Config {
     pub eager_push: bool,
     /// The wall clock, used for generations only: `unix_ns` outside of simulations.
     pub now_ns: WallClock,
+}
+
+/// A member that an earlier agent of this host knew.
+#[derive(Debug, Clone)]
+pub struct ServedMember {
+    /// Its host.
+    pub host: HostId,
+    /// Its network.
+    pub network: NetworkId,
+    /// Its address there.
+    pub address: Ipv4Addr,
 }
 
 impl Config {

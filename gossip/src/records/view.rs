@@ -103,7 +103,7 @@ pub enum RecordSource {
     Gossip,
     /// In the snapshot fetched while joining.
     Snapshot,
-    /// From this host's disk.
+    /// From this host's disk, or from a snapshot that seems to be just as outdated.
     Disk,
 }
 

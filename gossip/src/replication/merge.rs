@@ -17,10 +17,10 @@ use imbl::OrdMap;
 use tokio::time::Instant;
 
 use super::replica::StoredState;
-use crate::config::Config;
+use crate::config::{Config, ServedMember};
 use crate::id::{HostId, MemberId, NetworkId};
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
-use crate::records::owner::Owner;
+use crate::records::owner::{Owner, shared_node_id};
 use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, TunnelState, View, ago};
 use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
@@ -64,6 +64,8 @@ pub(crate) struct ViewBuilder {
     vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
     /// Whether the initial sync is complete: all records of the region have arrived.
     synced: bool,
+    /// See [`Config::served_members`].
+    served_members: Vec<ServedMember>,
     /// Whether seeds are configured.
     has_seeds: bool,
     duplicate: Option<SocketAddr>,
@@ -186,6 +188,7 @@ impl ViewBuilder {
             hosts: BTreeMap::new(),
             vanished: BTreeMap::new(),
             synced: false,
+            served_members: config.served_members.clone(),
             has_seeds: false,
             duplicate: None,
             changed: BTreeSet::new(),
@@ -314,6 +317,26 @@ impl ViewBuilder {
             if track.confirm(RecordSource::Snapshot) {
                 self.changed.insert(node_id.clone());
             }
+        }
+    }
+
+    /// Takes back the confirmation of a host's records if they lack a member that the previous agent served.
+    ///
+    /// For a host that no longer gossips, a snapshot's sender may have nothing but its own disk. Trusting those records
+    /// would cut off the host's newest containers.
+    pub(crate) fn doubt_if_outdated(&mut self, node_id: &str) {
+        let accepted = self.hosts.get_mut(node_id).and_then(|track| track.accepted.as_mut());
+        let Some(accepted) = accepted.filter(|accepted| accepted.source == RecordSource::Snapshot) else {
+            return;
+        };
+
+        let records = accepted.records.members.iter();
+        let listed = BTreeSet::from_iter(records.map(|((network, _), record)| (*network, record.address)));
+        let mut served = self.served_members.iter().filter(|member| member.host == accepted.host);
+        if let Some(member) = served.find(|member| !listed.contains(&(member.network, member.address))) {
+            tracing::debug!(?member, "the snapshot lacks a member that the previous agent served");
+            accepted.source = RecordSource::Disk;
+            self.changed.insert(shared_node_id(node_id));
         }
     }
 

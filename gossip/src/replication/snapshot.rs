@@ -218,6 +218,12 @@ impl Snapshot {
             }
         }
         builder.set_complete();
+
+        for page in self.pages() {
+            for host in &page.retained {
+                builder.doubt_if_outdated(&host.node_id);
+            }
+        }
         outcome
     }
 

@@ -207,6 +207,11 @@ impl DnsService {
         }
     }
 
+    /// The members that the previous agent had in its zones.
+    pub fn inherited_members(&self) -> Vec<gossip::ServedMember> {
+        self.zones.inherited.members()
+    }
+
     /// Lets no query wait for the region's records, because the agent does not ask for them yet.
     pub fn skip_waiting(&mut self) {
         self.waiting_until = Some(Instant::now());

@@ -130,7 +130,7 @@ where
     let delay = count_start(&store, &mut stored, &clock);
     let search = check_entries(&mut stored, &*kernel, (&boot_id, &identity.limit)).await?;
     let (mtu, facts) = read_facts(&*kernel, &config, certificates.as_ref()).await?;
-    let gossip = gossip_config(&config, &identity, &mut stored, clock.clone());
+    let mut gossip = gossip_config(&config, &identity, &mut stored, clock.clone());
     let (cool_down, advertise, vtep) =
         (config.cool_down(), config.gossip.advertise, config.underlay.published());
     let settings = Settings {
@@ -145,6 +145,7 @@ where
     metrics.set_gossip(transport.counters());
     certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));
     let mut dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
+    gossip.served_members = dns.inherited_members();
     if !delay.is_zero() {
         dns.skip_waiting();
     }
@@ -306,6 +307,7 @@ fn gossip_config(
         seeds: config.gossip.seeds.clone(),
         interval,
         known_hosts,
+        served_members: Vec::new(),
         generation_floor: stored.generation.saturating_add(1),
         timings: config.thresholds.timings.unwrap_or_else(|| gossip::Timings::of(interval)),
         eager_push: config.thresholds.eager,

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use gossip::id::{HostId, NetworkId};
 use gossip::record::MemberState;
 use gossip::view::{RecordSource, TunnelState};
-use gossip::{Liveness, View};
+use gossip::{Liveness, ServedMember, View};
 use node_state::host::allocation::Ledger;
 use node_state::host::projection::{HostReach, host_of_member, zone_member};
 use resolver::{Preference, ZoneMember};
@@ -62,6 +62,18 @@ impl InheritedZones {
             inherited.zones.insert(network, InheritedZone { members: zone.members, hosts });
         }
         inherited
+    }
+
+    pub(super) fn members(&self) -> Vec<ServedMember> {
+        let mut members = Vec::new();
+        for (network, zone) in &self.zones {
+            for (address, member) in &zone.members {
+                if let Some(host) = host_of_member(member) {
+                    members.push(ServedMember { host, network: *network, address: *address });
+                }
+            }
+        }
+        members
     }
 
     /// Follows a change of the view. Returns whether that may have changed an inherited member.

@@ -34,7 +34,7 @@ pub(super) struct Zones {
     builders: BTreeMap<NetworkId, ZoneBuilder>,
     /// When the lower TTL of each recently changed network ends.
     recent: BTreeMap<NetworkId, Instant>,
-    inherited: InheritedZones,
+    pub(super) inherited: InheritedZones,
     /// The networks whose zones have changed or ended since they were saved.
     unsaved: BTreeSet<NetworkId>,
 }

@@ -105,6 +105,44 @@ fn calls_by_name_go_on_while_all_agents_die_and_return_one_by_one() {
     });
 }
 
+/// The hosts that are back know `far` only from their disks, and one of them sends that in its snapshot.
+#[test]
+fn a_snapshot_from_outdated_disks_removes_no_member_of_a_host_without_an_agent() {
+    let lab = Lab::new("old-snapshot");
+    let hosts = lab.region(&["near", "b", "c", "far"]);
+    let [near, b, c, far] = &hosts[..] else { unreachable!() };
+    let client = CalledApp::start(near, "client", &[]);
+    let early = CalledApp::start(far, "early", &[]);
+    wait_for_address(&client, "early", &early);
+
+    // A busy host saves its view only once an hour.
+    b.stop_agent();
+    c.stop_agent();
+    near.stop_agent();
+    let view = near.dir().join("state/view.json");
+    let old_view = fs::read(&view).unwrap();
+    near.restart_agent();
+    let late = CalledApp::start(far, "late", &[]);
+    wait_for_address(&client, "late", &late);
+    wait::pause(patience(seconds(1)));
+
+    let caller = Caller::start(client.container.netns(), vec!["late".to_owned()]);
+    near.kill_agent();
+    far.kill_agent();
+    fs::write(&view, old_view).unwrap();
+
+    b.start_agent();
+    c.start_agent();
+    b.wait_hosts(2);
+    c.wait_hosts(2);
+    near.restart_agent();
+    near.wait_hosts(3);
+    wait::pause(seconds(8));
+    far.restart_agent();
+    near.wait_hosts(4);
+    assert_none_failed(&caller.stop());
+}
+
 /// The agents die before they have saved views with these members, so the first ones that return can probe none.
 #[test]
 fn hosts_without_an_agent_keep_their_names_when_two_other_agents_are_back() {
