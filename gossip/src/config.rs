@@ -26,8 +26,8 @@ pub struct Config {
     pub interval: Duration,
     /// The other hosts, as last saved to disk.
     pub known_hosts: Vec<KnownHost>,
-    /// The members that the previous agent served to the end. They may be newer than `known_hosts`.
-    pub served_members: Vec<ServedMember>,
+    /// The members in the last DNS zones of the previous agent. They may be newer than `known_hosts`.
+    pub inherited_members: Vec<InheritedMember>,
     /// Lowest generation to use: one above the last stored one. It is ignored if other hosts would refuse it.
     pub generation_floor: u64,
     /// Time limits of failure detection.
@@ -40,7 +40,7 @@ pub struct Config {
 
 /// A member that an earlier agent of this host knew.
 #[derive(Debug, Clone)]
-pub struct ServedMember {
+pub struct InheritedMember {
     /// Its host.
     pub host: HostId,
     /// Its network.

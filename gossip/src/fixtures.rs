@@ -62,7 +62,7 @@ pub(crate) fn config(name: &str) -> Config {
         seeds: Vec::new(),
         interval,
         known_hosts: Vec::new(),
-        served_members: Vec::new(),
+        inherited_members: Vec::new(),
         generation_floor: 0,
         timings: Timings::of(interval),
         eager_push: true,

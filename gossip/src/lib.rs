@@ -23,7 +23,7 @@ mod transport;
 pub mod trust;
 
 pub use clock::{WallClock, unix_ns, unix_s};
-pub use config::{Config, ServedMember};
+pub use config::{Config, InheritedMember};
 pub use error::{JoinError, PublishError, PublishErrors};
 pub use membership::handle::{Gossip, NodeRequest};
 pub use membership::invitation;

@@ -147,7 +147,7 @@ pub fn config(host: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Config {
         seeds: seeds.iter().map(SocketAddr::to_string).collect(),
         interval: INTERVAL,
         known_hosts: Vec::new(),
-        served_members: Vec::new(),
+        inherited_members: Vec::new(),
         generation_floor: 0,
         timings: Timings::of(INTERVAL),
         eager_push: true,

@@ -17,7 +17,7 @@ use imbl::OrdMap;
 use tokio::time::Instant;
 
 use super::replica::StoredState;
-use crate::config::{Config, ServedMember};
+use crate::config::{Config, InheritedMember};
 use crate::id::{HostId, MemberId, NetworkId};
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
 use crate::records::owner::{Owner, shared_node_id};
@@ -64,8 +64,8 @@ pub(crate) struct ViewBuilder {
     vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
     /// Whether the initial sync is complete: all records of the region have arrived.
     synced: bool,
-    /// See [`Config::served_members`].
-    served_members: Vec<ServedMember>,
+    /// See [`Config::inherited_members`].
+    inherited_members: Vec<InheritedMember>,
     /// Whether seeds are configured.
     has_seeds: bool,
     duplicate: Option<SocketAddr>,
@@ -188,7 +188,7 @@ impl ViewBuilder {
             hosts: BTreeMap::new(),
             vanished: BTreeMap::new(),
             synced: false,
-            served_members: config.served_members.clone(),
+            inherited_members: config.inherited_members.clone(),
             has_seeds: false,
             duplicate: None,
             changed: BTreeSet::new(),
@@ -320,7 +320,7 @@ impl ViewBuilder {
         }
     }
 
-    /// Takes back the confirmation of a host's records if they lack a member that the previous agent served.
+    /// Takes back the confirmation of a host's records if they lack an inherited member.
     ///
     /// For a host that no longer gossips, a snapshot's sender may have nothing but its own disk. Trusting those records
     /// would cut off the host's newest containers.
@@ -332,9 +332,9 @@ impl ViewBuilder {
 
         let records = accepted.records.members.iter();
         let listed = BTreeSet::from_iter(records.map(|((network, _), record)| (*network, record.address)));
-        let mut served = self.served_members.iter().filter(|member| member.host == accepted.host);
-        if let Some(member) = served.find(|member| !listed.contains(&(member.network, member.address))) {
-            tracing::debug!(?member, "the snapshot lacks a member that the previous agent served");
+        let mut inherited = self.inherited_members.iter().filter(|member| member.host == accepted.host);
+        if let Some(member) = inherited.find(|member| !listed.contains(&(member.network, member.address))) {
+            tracing::debug!(?member, "the snapshot lacks an inherited member");
             accepted.source = RecordSource::Disk;
             self.changed.insert(shared_node_id(node_id));
         }

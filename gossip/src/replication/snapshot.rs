@@ -205,12 +205,14 @@ impl Snapshot {
             outcome = std::mem::replace(&mut outcome, Ok(())).and(verified);
             is_valid
         };
+        let mut retained = Vec::new();
         for page in self.pages() {
             for host in page.deltas.iter().filter(|host| verify(&host.sealed())) {
                 builder.restore(&host.known(self.at), host.live(), now);
             }
             for host in page.retained.iter().filter(|host| verify(&host.sealed())) {
                 builder.restore(&host.known(self.at), host.live(), now);
+                retained.push(host.node_id.clone());
             }
             for vanished in page.vanished.iter().filter(|vanished| verify(&vanished.last.sealed())) {
                 let members = vanished.members.iter().map(|(key, ms)| (key.as_str(), ago(*ms, self.at)));
@@ -219,10 +221,8 @@ impl Snapshot {
         }
         builder.set_complete();
 
-        for page in self.pages() {
-            for host in &page.retained {
-                builder.doubt_if_outdated(&host.node_id);
-            }
+        for node_id in &retained {
+            builder.doubt_if_outdated(node_id);
         }
         outcome
     }

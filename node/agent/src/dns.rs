@@ -208,7 +208,7 @@ impl DnsService {
     }
 
     /// The members that the previous agent had in its zones.
-    pub fn inherited_members(&self) -> Vec<gossip::ServedMember> {
+    pub fn inherited_members(&self) -> Vec<gossip::InheritedMember> {
         self.zones.inherited.members()
     }
 

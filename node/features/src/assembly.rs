@@ -145,7 +145,7 @@ where
     metrics.set_gossip(transport.counters());
     certificates.iter().for_each(|certificates| metrics.set_identity(certificates.identity.clone()));
     let mut dns = start_dns(&config, dns_listener, &stored.entries, &metrics);
-    gossip.served_members = dns.inherited_members();
+    gossip.inherited_members = dns.inherited_members();
     if !delay.is_zero() {
         dns.skip_waiting();
     }
@@ -307,7 +307,7 @@ fn gossip_config(
         seeds: config.gossip.seeds.clone(),
         interval,
         known_hosts,
-        served_members: Vec::new(),
+        inherited_members: Vec::new(),
         generation_floor: stored.generation.saturating_add(1),
         timings: config.thresholds.timings.unwrap_or_else(|| gossip::Timings::of(interval)),
         eager_push: config.thresholds.eager,

@@ -27,7 +27,7 @@ impl Cluster {
                 seeds: self.hosts.iter().map(|host| host.address.to_string()).collect(),
                 interval: self.interval,
                 known_hosts: Vec::new(),
-                served_members: Vec::new(),
+                inherited_members: Vec::new(),
                 generation_floor: 0,
                 timings: self.timings,
                 eager_push: true,

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use gossip::id::{HostId, NetworkId};
 use gossip::record::MemberState;
 use gossip::view::{RecordSource, TunnelState};
-use gossip::{Liveness, ServedMember, View};
+use gossip::{InheritedMember, Liveness, View};
 use node_state::host::allocation::Ledger;
 use node_state::host::projection::{HostReach, host_of_member, zone_member};
 use resolver::{Preference, ZoneMember};
@@ -64,12 +64,12 @@ impl InheritedZones {
         inherited
     }
 
-    pub(super) fn members(&self) -> Vec<ServedMember> {
+    pub(super) fn members(&self) -> Vec<InheritedMember> {
         let mut members = Vec::new();
         for (network, zone) in &self.zones {
             for (address, member) in &zone.members {
                 if let Some(host) = host_of_member(member) {
-                    members.push(ServedMember { host, network: *network, address: *address });
+                    members.push(InheritedMember { host, network: *network, address: *address });
                 }
             }
         }

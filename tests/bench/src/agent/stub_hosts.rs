@@ -134,7 +134,7 @@ fn config(identity: Identity, vtep: SocketAddr, number: u16, size: Size) -> Conf
         seeds: Vec::new(),
         interval: size.interval,
         known_hosts: Vec::new(),
-        served_members: Vec::new(),
+        inherited_members: Vec::new(),
         generation_floor: 0,
         timings: Timings::of(size.interval),
         eager_push: false,

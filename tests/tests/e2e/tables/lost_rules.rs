@@ -84,7 +84,7 @@ fn withhold_rules(lab: &Lab, host: &Host, seed: &Host) -> Runtime {
         seeds: vec![SocketAddr::new(seed.address(), GOSSIP_PORT).to_string()],
         interval,
         known_hosts: Vec::new(),
-        served_members: Vec::new(),
+        inherited_members: Vec::new(),
         generation_floor: 0,
         timings: Timings::of(interval),
         eager_push: true,

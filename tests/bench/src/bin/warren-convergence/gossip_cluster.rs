@@ -113,7 +113,7 @@ impl GossipCluster {
             seeds: (0..SEEDS).map(|seed| address_of(first + seed).to_string()).collect(),
             interval: self.settings.interval,
             known_hosts: Vec::new(),
-            served_members: Vec::new(),
+            inherited_members: Vec::new(),
             generation_floor: 0,
             timings: Timings::of(self.settings.interval),
             eager_push: self.settings.eager_push,

@@ -40,7 +40,7 @@ impl ChangedAgent {
             seeds: vec![SocketAddr::new(relay.address(), GOSSIP_PORT).to_string()],
             interval,
             known_hosts: Vec::new(),
-            served_members: Vec::new(),
+            inherited_members: Vec::new(),
             generation_floor: 0,
             timings: Timings::of(interval),
             eager_push: true,
