@@ -7,6 +7,7 @@ use std::path::Path;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
+use tests::checks::findings::{wait_for_finding, wait_for_no_finding};
 use tests::clients::dns::{self, Poll};
 use tests::faults::victim::{CalledApp, VictimRegion};
 use tests::workloads::calls::{Call, Caller};
@@ -137,9 +138,21 @@ fn a_snapshot_from_outdated_disks_removes_no_member_of_a_host_without_an_agent()
     c.wait_hosts(2);
     near.restart_agent();
     near.wait_hosts(3);
+    let leaver = CalledApp::start(b, "leaver", &[]);
+    wait_for_address(&client, "leaver", &leaver);
+    leaver.container.detach("shop").ok();
     wait::pause(seconds(8));
+
+    // The finding names the host that holds removals back, and its advice lets them go on.
+    let finding = wait_for_finding(near, ("host-dead", "host far"), seconds(30));
+    assert!(finding.fix.starts_with("start"), "{finding:?}");
     far.restart_agent();
     near.wait_hosts(4);
+    wait_for_no_finding(near, "host-dead", seconds(10));
+    eventually(seconds(10), "the member that has left is removed", || {
+        let entries = near.inner(&format!("net-{}", leaver.attached.network)).run("bridge fdb show");
+        want(entries.contains(&late.attached.mac) && !entries.contains(&leaver.attached.mac), entries)
+    });
     assert_none_failed(&caller.stop());
 }
 
