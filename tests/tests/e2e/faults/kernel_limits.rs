@@ -63,6 +63,9 @@ fn a_full_neighbour_table_is_reported() {
     let mut containers = Vec::new();
     let mut members = Vec::new();
 
+    // On Linux 6.1, a full table also blocks loopback, over which the test reads the metrics.
+    host.netns().run("ip neighbour replace 0.0.0.0 dev lo lladdr 00:00:00:00:00:00 nud permanent");
+
     let mut free = Vec::new();
     for count in [2, 22] {
         while containers.len() < count {
