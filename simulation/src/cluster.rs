@@ -204,6 +204,7 @@ impl Cluster {
         ensure!(host.agent.is_none(), "{} is already running", host.id);
         let identity = testing::identity(&region, &host.id);
         let wire = network.wire(&region, &host.id, host.address).with_identity(identity.clone());
+        host.journal_torn |= host.store.has_torn_member();
         if host.journal_torn {
             self.settings.lose_disk(number);
         }

@@ -82,7 +82,7 @@ pub struct Host {
     pub saved_revocations: BTreeMap<usize, Instant>,
     /// When the state directory was last lost, if the region has not been quiet since.
     pub state_lost_at: Option<Instant>,
-    /// Whether the journal may be damaged. The next start counts as a loss of the state directory.
+    /// Whether the starting agent finds its journal damaged, which counts as a loss of the state directory.
     pub journal_torn: bool,
     /// Whether the host is drained.
     pub draining: bool,

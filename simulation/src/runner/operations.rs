@@ -413,10 +413,7 @@ impl Runner {
                 host.slow_writes(Duration::ZERO);
             }
             Disk::Full => host.set_disk_full(true),
-            Disk::TearsWrite => {
-                host.store.tear_next();
-                host.journal_torn = true;
-            }
+            Disk::TearsWrite => host.store.tear_next(),
             Disk::Slow(time) => host.slow_writes(time),
         }
     }

@@ -51,6 +51,11 @@ impl MemoryStore {
         self.with(|contents| contents.tear_next = true);
     }
 
+    /// Whether the next load will find a member entry damaged.
+    pub fn has_torn_member(&self) -> bool {
+        self.with(|contents| contents.torn.iter().any(|id| matches!(id, ItemId::Member(_))))
+    }
+
     /// Damages an item, so that the next load cannot read it.
     pub fn damage(&self, id: ItemId) {
         self.with(|contents| contents.torn.insert(id));
