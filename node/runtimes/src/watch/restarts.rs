@@ -21,6 +21,9 @@ use crate::networks::ContainerRuntime;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For how long containers start one by one. Before version 29, Docker's containers get their former addresses only then.
 const IN_TURN: Duration = Duration::from_secs(3);
+/// How long one start may take. Starts at the same time share the host's processors, so their timeouts add up. Docker cancels
+/// a start whose client has left (moby#46688).
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first and the longest pause after a failed start.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 /// How often a start is tried whatever its error. The member of the container's last run may still hold its ordinal.
@@ -77,7 +80,8 @@ impl Restarts<'_> {
         while !due.is_empty() {
             let count = if began.elapsed() < IN_TURN { 1 } else { due.len() };
             let batch: Vec<&DownContainer> = due.drain(..count).collect();
-            let results = join_all(batch.iter().map(|of| self.start(&of.container))).await;
+            let timeout = START_TIMEOUT.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+            let results = join_all(batch.iter().map(|of| self.start(&of.container, timeout))).await;
 
             for (DownContainer { container, .. }, result) in batch.into_iter().zip(results) {
                 if result == Ok(true) {
@@ -126,7 +130,7 @@ impl Restarts<'_> {
     }
 
     /// Starts a container, unless a user has dealt with it meanwhile. Returns whether it did.
-    async fn start(&self, listed: &Container) -> Result<bool, Error> {
+    async fn start(&self, listed: &Container, timeout: Duration) -> Result<bool, Error> {
         let engine = &self.runtime.engine;
         let container = engine.container(&listed.id).await?;
         let name = container.name();
@@ -145,7 +149,7 @@ impl Restarts<'_> {
         }
 
         tracing::debug!(container = name, error = container.state.error, "repeating a failed start");
-        engine.start(&container.id).await?;
+        engine.clone().within(timeout).start(&container.id).await?;
 
         let tool = self.runtime.tool();
         let what =

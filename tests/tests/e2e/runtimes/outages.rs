@@ -1,7 +1,10 @@
 //! Containers that start or crash while the agent is unavailable.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -13,6 +16,14 @@ use tests::{Host, Lab, Outcome, eventually, process, seconds, want};
 
 use super::plugin_socket::PluginSocket;
 use super::shop::{self, compose_file, resolves, words};
+
+/// runc on a host that creates one container in 4 s, however many wait. The host is slow once `slow-runc.on` exists.
+const SLOW_RUNTIME: &str = r#"#!/bin/sh
+case " $* " in
+  *" create "*) [ ! -e "$0.on" ] || flock "$0.on" sleep 4 ;;
+esac
+exec runc "$@"
+"#;
 
 /// A host with Docker and the networks `shop` and `bank`. The daemon is dropped first.
 struct Server {
@@ -30,8 +41,11 @@ impl Server {
     }
 
     fn with_fallback(lab: &Lab) -> (Server, Arc<PluginSocket>) {
-        let host = lab.host("a");
-        let server = Server { docker: Docker::start(&host), host };
+        Server::with_fallback_on(lab.host("a"), &[])
+    }
+
+    fn with_fallback_on(host: Host, dockerd_options: &[&str]) -> (Server, Arc<PluginSocket>) {
+        let server = Server { docker: Docker::start_with(&host, dockerd_options), host };
         let socket = PluginSocket::hold(&server.host, &server.docker);
         server.create_networks();
         (server, socket)
@@ -68,10 +82,31 @@ impl Server {
         });
     }
 
-    /// Call this when the agent has just returned.
+    /// Runs 20 containers, kills the agent, and lets them crash. Returns their names, sorted.
+    fn lose_many_containers(&self, options: &str) -> Vec<String> {
+        let names = Vec::from_iter((10..30).map(|number| format!("web{number}")));
+        for name in &names {
+            self.start(name, &format!("--network shop --restart always {options}")).ok();
+        }
+
+        self.host.kill_agent();
+        for name in &names {
+            self.crash(name);
+            self.wait_until_given_up(name);
+        }
+        names
+    }
+
+    /// Call this when the agent has just returned. Docker holds back the state of a container that starts, so this bounds
+    /// when the starts begin, not how long Docker takes for them.
     #[track_caller]
     fn assert_run_in_time(&self, names: &[&str]) {
-        eventually(seconds(10), &format!("{names:?} run"), || {
+        self.wait_until_running(names, seconds(10));
+    }
+
+    #[track_caller]
+    fn wait_until_running(&self, names: &[&str], timeout: Duration) {
+        eventually(timeout, &format!("{names:?} run"), || {
             let states = Vec::from_iter(names.iter().map(|name| self.state(name)));
             want(states.iter().all(|state| state["Status"] == "running"), states)
         });
@@ -144,21 +179,35 @@ fn crashed_containers_run_when_the_agent_is_back() {
 fn many_containers_run_in_time() {
     let lab = Lab::new("many-crashed");
     let (server, _socket) = Server::with_fallback(&lab);
-    let names = Vec::from_iter((10..30).map(|number| format!("web{number}")));
+    let names = server.lose_many_containers("");
     let names = Vec::from_iter(names.iter().map(String::as_str));
-    for name in &names {
-        server.start(name, "--network shop --restart always").ok();
-    }
 
-    server.host.kill_agent();
-    for name in &names {
-        server.crash(name);
-        server.wait_until_given_up(name);
-    }
     server.host.restart_agent();
 
     server.assert_run_in_time(&names);
     assert_started_by_agent(&server.host, &names);
+}
+
+/// Together, the starts take longer than the agent waits for one response from Docker.
+#[test]
+fn no_start_times_out_on_a_slow_host() {
+    let lab = Lab::new("slow-starts");
+    let host = lab.host("a");
+    let runtime = host.dir().join("slow-runc");
+    fs::write(&runtime, SLOW_RUNTIME).unwrap();
+    fs::set_permissions(&runtime, Permissions::from_mode(0o755)).unwrap();
+    let option = format!("--add-runtime=slow={}", runtime.display());
+    let (server, _socket) = Server::with_fallback_on(host, &[&option]);
+    let names = server.lose_many_containers("--runtime slow");
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+
+    fs::write(runtime.with_extension("on"), "").unwrap();
+    server.host.restart_agent();
+
+    server.wait_until_running(&names, seconds(180));
+    assert_started_by_agent(&server.host, &names);
+    let log = server.host.log();
+    assert!(!log.contains("cannot start a container again"), "{log}");
 }
 
 #[test]
