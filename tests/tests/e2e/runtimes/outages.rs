@@ -4,7 +4,6 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -101,12 +100,7 @@ impl Server {
     /// when the starts begin, not how long Docker takes for them.
     #[track_caller]
     fn assert_run_in_time(&self, names: &[&str]) {
-        self.wait_until_running(names, seconds(10));
-    }
-
-    #[track_caller]
-    fn wait_until_running(&self, names: &[&str], timeout: Duration) {
-        eventually(timeout, &format!("{names:?} run"), || {
+        eventually(seconds(10), &format!("{names:?} run"), || {
             let states = Vec::from_iter(names.iter().map(|name| self.state(name)));
             want(states.iter().all(|state| state["Status"] == "running"), states)
         });
@@ -204,7 +198,11 @@ fn no_start_times_out_on_a_slow_host() {
     fs::write(runtime.with_extension("on"), "").unwrap();
     server.host.restart_agent();
 
-    server.wait_until_running(&names, seconds(180));
+    // Unlike an inspection, the list does not wait for a start.
+    eventually(seconds(180), "all containers run", || {
+        let running = server.run("ps --quiet").stdout;
+        want(running.lines().count() == names.len(), running)
+    });
     assert_started_by_agent(&server.host, &names);
     let log = server.host.log();
     assert!(!log.contains("cannot start a container again"), "{log}");
