@@ -7,6 +7,7 @@ mod common;
 mod eager;
 mod identity;
 mod region;
+mod restores;
 mod revocation;
 mod rounds;
 mod wire;

@@ -268,6 +268,11 @@ impl ViewBuilder {
         self.hosts.get(node_id).is_some_and(|track| track.tracker.is_live(now, &self.timings))
     }
 
+    /// Whether the heartbeats of any other host are arriving.
+    pub(crate) fn hears_others(&self, now: Instant) -> bool {
+        self.others().any(|track| track.tracker.is_live(now, &self.timings))
+    }
+
     /// Gossip addresses of the hosts that are alive, but whose heartbeats are late.
     pub(crate) fn late(&self, now: Instant) -> impl Iterator<Item = SocketAddr> {
         let late = self.hosts.values().filter(move |track| track.tracker.is_late(now, &self.timings));
@@ -499,7 +504,7 @@ impl ViewBuilder {
 
     fn age(&mut self, now: Instant) {
         // A host that hears nobody may be the one that is cut off. The other hosts' records are its way back.
-        let hears_others = self.others().any(|track| track.tracker.is_live(now, &self.timings));
+        let hears_others = self.hears_others(now);
 
         // Collect first and remove later, because `retain` visits the map much more slowly.
         let mut forgotten = Vec::new();

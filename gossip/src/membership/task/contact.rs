@@ -23,6 +23,8 @@ use crate::replication::snapshot::{self, Snapshot};
 /// A seed that is not a live host of the view is contacted every Nth interval, so that parts of a region that are
 /// unaware of each other can merge.
 const SEED_PERIOD: u64 = 10;
+/// Maximum number of seeds that a host contacts per interval while it hears nobody.
+const SEEDS_AT_ONCE: usize = 8;
 /// What is cached about forgotten hosts is dropped every Nth interval.
 const CLEANUP_PERIOD: u64 = 1200;
 /// A host that nobody calls contacts this many suspects per interval: `SUSPECT_DIGESTS_BYTES` divided by the size of one
@@ -103,20 +105,7 @@ impl GossipTask {
 
         let alone = self.builder.reachable().is_empty();
         if alone || !view.complete || self.intervals.is_multiple_of(SEED_PERIOD) {
-            let mut seeds = self.context.seeds.borrow().addresses.clone();
-            // A host that is cut off tries all seeds, because another machine may have a removed host's address by now.
-            if !alone || (view.remaining_hosts().count() == 1 && !view.seeds_unreachable) {
-                for removed in view.removed_hosts.keys().filter_map(|host| view.hosts.get(host)) {
-                    seeds.remove(&removed.address);
-                }
-            }
-            let known = view.remaining_hosts().map(|(_, host)| host.address).filter(|_| !view.complete);
-            // Skip a seed that is known to be alive. Otherwise all hosts of the region would keep contacting it.
-            if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng())
-                && !(view.complete && self.is_known_alive(address))
-            {
-                self.rounds.start(address, DigestForm::Whole);
-            }
+            self.contact_seeds(&view, now);
         }
         if self.intervals.is_multiple_of(SEED_PERIOD)
             && let Some(address) = self.builder.memory().absent_hosts.choose(&mut rand::rng())
@@ -141,6 +130,33 @@ impl GossipTask {
             let generation_max = self.context.config.generation_max();
             self.snapshot_request =
                 Some(Box::pin(async move { snapshot::fetch(&*wire, peers, generation_max).await }));
+        }
+    }
+
+    /// Starts rounds with seeds, and with a known host while the view is incomplete.
+    fn contact_seeds(&self, view: &View, now: Instant) {
+        let alone = self.builder.reachable().is_empty();
+        let mut seeds = self.context.seeds.borrow().addresses.clone();
+        // A host that is cut off tries all seeds, because another machine may have a removed host's address by now.
+        if !alone || (view.remaining_hosts().count() == 1 && !view.seeds_unreachable) {
+            for removed in view.removed_hosts.keys().filter_map(|host| view.hosts.get(host)) {
+                seeds.remove(&removed.address);
+            }
+        }
+
+        // After a restore, a seed may be the only host that runs. Among many known hosts, it would rarely be drawn.
+        if !view.complete && !self.builder.hears_others(now) {
+            for seed in std::mem::take(&mut seeds).into_iter().sample(&mut rand::rng(), SEEDS_AT_ONCE) {
+                self.rounds.start(seed, DigestForm::Whole);
+            }
+        }
+
+        let known = view.remaining_hosts().map(|(_, host)| host.address).filter(|_| !view.complete);
+        // Skip a seed that is known to be alive. Otherwise all hosts of the region would keep contacting it.
+        if let Some(address) = seeds.into_iter().chain(known).choose(&mut rand::rng())
+            && !(view.complete && self.is_known_alive(address))
+        {
+            self.rounds.start(address, DigestForm::Whole);
         }
     }
 
