@@ -134,7 +134,9 @@ macro_rules! uuid_id {
 
 text_id!(
     /// The name of a machine that runs an agent, as it appears in that machine's certificate.
-    HostId, "host name", "1 to 63 characters from a-z, A-Z, 0-9, '.', '-' and '_'",
+    HostId,
+    "host name",
+    "1 to 63 characters from a-z, A-Z, 0-9, '.', '-' and '_'",
     |text| !text.is_empty()
         && text.len() <= 63
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))
@@ -142,7 +144,9 @@ text_id!(
 
 text_id!(
     /// One gossip cluster.
-    Region, "region", "1 to 63 characters from a-z, 0-9 and '-'",
+    Region,
+    "region",
+    "1 to 63 characters from a-z, 0-9 and '-'",
     |text| !text.is_empty()
         && text.len() <= 63
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -150,20 +154,25 @@ text_id!(
 
 text_id!(
     /// One container's attachment to one network: 16 hexadecimal digits, new at each attach.
-    MemberId, "member id", "16 lower-case hexadecimal digits",
+    MemberId,
+    "member id",
+    "16 lower-case hexadecimal digits",
     |text| text.len() == 16 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
 );
 
 text_id!(
     /// The name of a network or an app. It stands for an id: see [`IdOrName`].
-    Name, "name",
+    Name,
+    "name",
     "1 to 63 characters from a-z, 0-9, '-' and '_', with a letter or digit at both ends; numbers and ids are not names",
     name::is_valid
 );
 
 text_id!(
     /// A DNS name such as `kafka1.example.lan`, without the final dot.
-    DomainName, "domain name", "labels of 1 to 63 characters from a-z, 0-9, '-' and '_', joined by dots",
+    DomainName,
+    "domain name",
+    "labels of 1 to 63 characters from a-z, 0-9, '-' and '_', joined by dots",
     |text| text.len() <= 253
         && text.split('.').all(|label| (1..=63).contains(&label.len()))
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b".-_".contains(&b))
@@ -187,7 +196,9 @@ impl DomainName {
 
 text_id!(
     /// The start of an interface's name, such as `eth`. A number follows.
-    IfnamePrefix, "interface prefix", "1 to 12 characters from a-z, A-Z, 0-9, '-' and '_', starting with a letter",
+    IfnamePrefix,
+    "interface prefix",
+    "1 to 12 characters from a-z, A-Z, 0-9, '-' and '_', starting with a letter",
     |text| text.len() <= 12
         && text.starts_with(|c: char| c.is_ascii_alphabetic())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
@@ -195,7 +206,8 @@ text_id!(
 
 text_id!(
     /// A process type such as `web`: one DNS label.
-    ProcessType, "process type",
+    ProcessType,
+    "process type",
     "1 to 63 characters from a-z, 0-9 and '-', not starting or ending with '-', not only digits",
     |text| !text.is_empty()
         && text.len() <= 63
@@ -208,11 +220,15 @@ text_id!(
 
 uuid_id!(
     /// A private network: `pn-<uuid>`.
-    NetworkId, "network id", "pn-"
+    NetworkId,
+    "network id",
+    "pn-"
 );
 uuid_id!(
     /// An application: `ap-<uuid>`.
-    AppId, "app id", "ap-"
+    AppId,
+    "app id",
+    "ap-"
 );
 
 impl MemberId {

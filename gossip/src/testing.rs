@@ -316,10 +316,8 @@ impl Agent {
             Rejection::Region(format!("{} is in {}, not in {}", peer.host, peer.region, self.region))
         } else if peer.host == self.host {
             Rejection::DuplicateHost { host: self.host.clone(), address: self.address }
-        } else if let Some(revocation) = self.revocation(peer) {
-            Rejection::Revoked(revocation)
         } else {
-            return None;
+            Rejection::Revoked(self.revocation(peer)?)
         };
         self.counters.rejected(refusal.reason());
         peer.counters.rejected(refusal.reason());

@@ -118,22 +118,21 @@ pub async fn request_certificate(
     host: &JoiningHost,
     routes: &[JoinRoute],
 ) -> Result<Admission, JoinRefused> {
-    match request_from_any(token, host, routes).await {
-        Err((_, Some(route))) => {
-            let route = JoinRoute { remoteness: Remoteness::Always, ..route };
-            request_from_any(token, host, &[route]).await
-        }
-        answer => answer,
-    }
-    .map_err(|(refused, _)| refused)
+    let outcome = request_from_any(token, host, routes).await;
+    let Some(route) = outcome.remote_route else { return outcome.answer };
+
+    let route = JoinRoute { remoteness: Remoteness::Always, ..route };
+    request_from_any(token, host, &[route]).await.answer
 }
 
-/// The error includes a route on which this host may join as a remote host, if there is one.
-async fn request_from_any(
-    token: &Token,
-    host: &JoiningHost,
-    routes: &[JoinRoute],
-) -> Result<Admission, (JoinRefused, Option<JoinRoute>)> {
+/// How a request to several hosts has ended.
+struct JoinOutcome {
+    answer: Result<Admission, JoinRefused>,
+    /// After a refusal, a route on which this host may still join as a remote host.
+    remote_route: Option<JoinRoute>,
+}
+
+async fn request_from_any(token: &Token, host: &JoiningHost, routes: &[JoinRoute]) -> JoinOutcome {
     let has_answer = AtomicBool::new(false);
     let attempt = async |(route, tcp_port): (JoinRoute, Option<u16>), delay: Duration| {
         time::sleep(delay).await;
@@ -159,8 +158,10 @@ async fn request_from_any(
     while let Ok(Some(ended)) = time::timeout_at(deadline, attempts.next()).await {
         let Some((way @ (route, _), outcome)) = ended else { continue };
         match outcome {
-            Ok(admission) => return Ok(admission),
-            Err(Some(refusal)) if refusal.is_final() => return Err((refusal, None)),
+            Ok(admission) => return JoinOutcome { answer: Ok(admission), remote_route: None },
+            Err(Some(refusal)) if refusal.is_final() => {
+                return JoinOutcome { answer: Err(refusal), remote_route: None };
+            }
             Err(None) => attempts.push(attempt(way, PAUSE)),
             Err(Some(refusal)) => {
                 match refusal {
@@ -177,7 +178,7 @@ async fn request_from_any(
             }
         }
     }
-    Err((refused, outside))
+    JoinOutcome { answer: Err(refused), remote_route: outside }
 }
 
 /// Requests the certificate from one host. Returns `Err(None)` if that host does not respond.

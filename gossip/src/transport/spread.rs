@@ -75,7 +75,7 @@ pub(crate) async fn compare_with_all(
     let mut ticks = time::interval(interval);
     ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
     let mut view = views.borrow().clone();
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         ticks.tick().await;
         let before = std::mem::replace(&mut view, views.borrow().clone());
         // A host that is back may bring what the other side of a partition has stated, so it does not wait for its turn.

@@ -372,7 +372,6 @@ impl Namespaces {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsRawFd as _;
     use std::os::unix::net::UnixDatagram;
 
     use super::*;

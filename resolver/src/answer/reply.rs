@@ -145,8 +145,8 @@ impl<'o> Reply<'o> {
         *flags = 0x80 | *flags & 0x79 | u8::from(self.authoritative) << 2 | u8::from(self.truncated) << 1;
         // Always sets RA: Go's resolver rejects servers that neither answer nor recurse. Keeps CD.
         *more = 0x80 | *more & 0x10 | (rcode & 0xf) as u8;
-        for (field, count) in tail.chunks_exact_mut(2).zip(counts) {
-            field.copy_from_slice(&count.to_be_bytes());
+        for (field, count) in tail.as_chunks_mut().0.iter_mut().zip(counts) {
+            *field = count.to_be_bytes();
         }
     }
 

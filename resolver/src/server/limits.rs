@@ -55,7 +55,7 @@ impl RateLimiter {
     pub(super) fn spend(&self, queries: usize, now: Instant) {
         let now_ns = nanoseconds(now.saturating_duration_since(self.origin));
         let cost_ns = nanoseconds(self.per_query).saturating_mul(queries as u64);
-        let _ = self.spent_ns.fetch_update(Relaxed, Relaxed, |spent| Some(spent.max(now_ns) + cost_ns));
+        self.spent_ns.update(Relaxed, Relaxed, |spent| spent.max(now_ns) + cost_ns);
     }
 
     /// Returns the earliest time at which the next query may be received, or `None` if there is no need to wait.

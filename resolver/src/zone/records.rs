@@ -153,7 +153,7 @@ mod tests {
     }
 
     fn last_bytes(wire: &[u8]) -> Vec<u8> {
-        wire.chunks_exact(16).map(|record| record[15]).collect()
+        wire.as_chunks::<16>().0.iter().map(|record| record[15]).collect()
     }
 
     #[test]

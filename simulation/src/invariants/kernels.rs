@@ -72,7 +72,7 @@ pub fn check_entries(cluster: &Cluster) -> anyhow::Result<()> {
             members
                 .entry(member.network)
                 .or_default()
-                .push((member, Some(vtep).filter(|_| !host.is_remote() && !owner.is_remote())));
+                .push((member, (!host.is_remote() && !owner.is_remote()).then_some(vtep)));
         }
         kernel.networks.iter().try_for_each(|(name, network)| {
             let members = name.parse().ok().and_then(|network: NetworkId| members.get(&network));

@@ -5,8 +5,6 @@
 //! Exits with 0 if everything was measured, even if targets were missed: see `ok` in each row. Exits with 1 if a
 //! measurement failed, and with 2 for an unknown benchmark or part.
 
-#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
-
 mod agent;
 mod allocation;
 mod attach;

@@ -181,7 +181,7 @@ mod tests {
         let mut view = View { complete: true, ..fixtures::view(&hosts) };
         for id in hosts.map(|(name, ..)| name.parse::<HostId>().unwrap()) {
             let host = view.hosts.get_mut(&id).unwrap();
-            let links = Vec::from_iter(Some(host.address).filter(|_| !"ax".contains(id.as_str())));
+            let links = Vec::from_iter((!"ax".contains(id.as_str())).then_some(host.address));
             Arc::make_mut(&mut host.records).host.links = Some(links);
             host.address = if id.as_str() == "x" { LinkId::of(&id).address() } else { host.address };
         }

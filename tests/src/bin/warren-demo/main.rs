@@ -1,8 +1,6 @@
 //! `make demo`: three hosts on this machine, and a check for each feature. Exits with 0 only if every
 //! check passed. `WARREN_JSON=1` prints one JSON object per check.
 
-#![expect(clippy::print_stdout, reason = "the demo prints its results")]
-
 mod hello;
 mod host;
 mod keep;

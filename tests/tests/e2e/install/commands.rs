@@ -27,7 +27,7 @@ impl SparseMachine {
     fn with_rust() -> SparseMachine {
         let machine = SparseMachine::new();
         machine.add_program("cargo", "");
-        machine.add_program("rustc", "echo rustc 1.95.0");
+        machine.add_program("rustc", "echo rustc 1.100.0");
         machine
     }
 

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use chitchat::transport::UdpTransport;
-use chitchat::{ChitchatConfig, ChitchatMessage, FailureDetectorConfig, ProtocolVersion, Serializable as _};
+use chitchat::{ChitchatConfig, ChitchatMessage, FailureDetectorConfig, ProtocolVersion};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 

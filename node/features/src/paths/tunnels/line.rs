@@ -373,16 +373,14 @@ impl Line {
     /// Whether this line was clearly better than the `bad` one while that one's fault last showed.
     pub(super) fn is_better_than(&self, bad: &Line) -> bool {
         let Some(spell) = bad.spell else { return false };
-        let since;
-        let loss_max;
-        if spell.fault == LineFault::Flapping {
-            since = bad.outages.iter().rev().nth(1).copied();
-            loss_max = LOSS_MIN;
+        let is_flapping = spell.fault == LineFault::Flapping;
+        let since = if is_flapping {
+            bad.outages.iter().rev().nth(1).copied()
         } else {
-            since = bad.bursts.front().map(|burst| burst.at).filter(|_| bad.is_doubtful());
-            loss_max = spell.loss / 4.0;
-        }
+            bad.bursts.front().map(|burst| burst.at).filter(|_| bad.is_doubtful())
+        };
         let Some(since) = since else { return false };
+        let loss_max = if is_flapping { LOSS_MIN } else { spell.loss / 4.0 };
 
         let count = self.count_since(Some(since));
         let had_outage = self.out_since.is_some() || self.outages.iter().any(|at| *at + OUTAGE_SKEW >= since);
