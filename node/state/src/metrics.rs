@@ -286,3 +286,19 @@ impl Collector for Samples {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Scripts match a series as text, so its spelling must not change with the encoder's version.
+    #[test]
+    fn series_without_labels_keep_their_spelling() {
+        let mut samples = Samples::default();
+        samples.add("certificate_expiry_timestamp_seconds", &[], 7.0);
+
+        let text = Metrics::default().encode(samples).unwrap();
+        assert!(text.contains("\nwarren_certificate_expiry_timestamp_seconds{} 7.0\n"), "{text}");
+        assert!(text.contains("\nwarren_key_rotations_total 0\n"), "{text}");
+    }
+}
