@@ -116,7 +116,7 @@ impl<'a> SealedRecords<'a> {
         let hash = hash.finish();
         let head =
             (region.as_str(), self.node_id, self.generation, self.address, self.version, hash.as_ref());
-        postcard::to_allocvec(&head).expect("text and numbers are serializable")
+        postcard::to_vec(&head).expect("text and numbers are serializable")
     }
 }
 

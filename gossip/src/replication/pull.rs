@@ -29,7 +29,7 @@ impl<'a> Missing<'a> {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("text and numbers are serializable")
+        postcard::to_vec(self).expect("text and numbers are serializable")
     }
 }
 

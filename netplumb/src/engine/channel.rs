@@ -38,7 +38,7 @@ impl Channel {
 
     /// Sends a frame. The receiver gets copies of the descriptors.
     pub(super) fn send(&self, frame: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-        let payload = postcard::to_allocvec(frame).map_err(io::Error::other)?;
+        let payload = postcard::to_vec(frame).map_err(io::Error::other)?;
         let length = length_prefix(&payload)?;
         let mut room = [MaybeUninit::uninit(); ANCILLARY_BYTES];
         let mut ancillary = SendAncillaryBuffer::new(&mut room);
@@ -57,7 +57,7 @@ impl Channel {
     pub(super) fn send_all(&self, frames: &[impl Serialize]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for frame in frames {
-            let payload = postcard::to_allocvec(frame).map_err(io::Error::other)?;
+            let payload = postcard::to_vec(frame).map_err(io::Error::other)?;
             bytes.extend(length_prefix(&payload)?);
             bytes.extend(payload);
         }

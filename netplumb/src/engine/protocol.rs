@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     fn hex(frame: &impl Serialize) -> String {
-        postcard::to_allocvec(frame).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
+        postcard::to_vec(frame).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     #[test]

@@ -197,11 +197,11 @@ fn only_a_valid_initiation_creates_a_session() {
     // Damages the encrypted timestamp. An attacker can build everything before it without a private key.
     forged[100] ^= 1;
     let with_mac = {
-        use blake2::digest::Mac;
         use blake2::digest::consts::U16;
+        use blake2::digest::{KeyInit, Mac};
         use blake2::{Blake2s256, Blake2sMac, Digest};
         let key = Blake2s256::new().chain_update(b"mac1----").chain_update(b.key().0).finalize();
-        let mut mac = <Blake2sMac<U16> as Mac>::new_from_slice(&key).unwrap();
+        let mut mac = <Blake2sMac<U16> as KeyInit>::new_from_slice(&key).unwrap();
         mac.update(&forged[..116]);
         forged[116..132].copy_from_slice(&mac.finalize().into_bytes());
         forged

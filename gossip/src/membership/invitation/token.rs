@@ -162,13 +162,13 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (first, rest) = self.addresses.split_at(self.addresses.len().min(FIRST_ADDRESSES_MAX));
         let token = Token { addresses: first.to_vec(), ..self.clone() };
-        let mut bytes = postcard::to_stdvec(&token).map_err(|_| fmt::Error)?;
+        let mut bytes = postcard::to_vec(&token).map_err(|_| fmt::Error)?;
         if let Some(limit) = self.limit {
-            bytes = postcard::to_extend(&(rest, &self.relay, limit), bytes).map_err(|_| fmt::Error)?;
+            postcard::to_extend(&(rest, &self.relay, limit), &mut bytes).map_err(|_| fmt::Error)?;
         } else if self.relay != RelayHints::default() {
-            bytes = postcard::to_extend(&(rest, &self.relay), bytes).map_err(|_| fmt::Error)?;
+            postcard::to_extend(&(rest, &self.relay), &mut bytes).map_err(|_| fmt::Error)?;
         } else if !rest.is_empty() {
-            bytes = postcard::to_extend(rest, bytes).map_err(|_| fmt::Error)?;
+            postcard::to_extend(rest, &mut bytes).map_err(|_| fmt::Error)?;
         }
         bytes.extend(hash::<CHECKSUM_BYTES>(&[&bytes]));
         let prefix = match self.limit {

@@ -46,8 +46,9 @@ pub(crate) fn encode(delta: &Delta<'_>, is_news: bool) -> Bytes {
         range: delta.range,
         is_news,
     };
-    let mut frame = postcard::to_extend(&header, vec![FORMAT]).expect("serializing to a vector cannot fail");
-    let body = postcard::to_allocvec(&delta.key_values).expect("text and numbers are serializable");
+    let mut frame = vec![FORMAT];
+    postcard::to_extend(&header, &mut frame).expect("serializing to a vector cannot fail");
+    let body = postcard::to_vec(&delta.key_values).expect("text and numbers are serializable");
     pack(&body, &mut frame);
     frame.into()
 }

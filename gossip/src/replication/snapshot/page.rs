@@ -82,7 +82,7 @@ pub(super) struct VanishedMembers {
 
 impl Answer<'_> {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let body = postcard::to_allocvec(self).expect("strings and numbers always serialize");
+        let body = postcard::to_vec(self).expect("strings and numbers always serialize");
         let mut bytes = vec![FORMAT];
         pack(&body, &mut bytes);
         bytes

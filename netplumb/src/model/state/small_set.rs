@@ -121,8 +121,8 @@ mod tests {
     fn the_encoding_equals_that_of_a_btree_set() {
         let addresses = ["fd00::1".parse().unwrap(), "10.0.0.1".parse().unwrap()];
         let set = std::collections::BTreeSet::from(addresses);
-        let written = postcard::to_allocvec(&AllowedIps::from(addresses)).unwrap();
-        assert_eq!(written, postcard::to_allocvec(&set).unwrap());
+        let written = postcard::to_vec(&AllowedIps::from(addresses)).unwrap();
+        assert_eq!(written, postcard::to_vec(&set).unwrap());
         assert_eq!(postcard::from_bytes::<AllowedIps>(&written).unwrap(), addresses.into());
     }
 }

@@ -86,7 +86,8 @@ impl ChangeBatch {
     }
 
     pub(super) fn push(&mut self, change: &SavedChange) {
-        postcard::to_io(change, &mut self.0).expect("all lists have a length, and a vector takes any bytes");
+        postcard::to_extend(change, &mut self.0)
+            .expect("all lists have a length, and a vector takes any bytes");
     }
 
     pub(super) fn is_empty(&self) -> bool {

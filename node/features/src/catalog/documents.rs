@@ -22,7 +22,7 @@ pub(super) fn info() -> Value {
 
 /// An id in Docker's form. Docker's own id for a private network differs between hosts.
 pub(super) fn network_id(network: NetworkId) -> String {
-    format!("{:x}", Blake2s256::digest(network.to_string()))
+    hex::encode(Blake2s256::digest(network.to_string()))
 }
 
 pub(super) fn network(id: NetworkId, record: &NetworkRecord) -> Value {

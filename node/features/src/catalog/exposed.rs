@@ -38,7 +38,7 @@ pub(crate) fn describe(entry: &Entry, forward: &Forward) -> Option<Arc<LocalCont
     }
 
     let description = ContainerDescription {
-        id: format!("{:x}", Blake2s256::digest(entry.member.as_str())),
+        id: hex::encode(Blake2s256::digest(entry.member.as_str())),
         name: forward.app.to_string(),
         labels: forward.labels.clone(),
         ports,

@@ -25,7 +25,7 @@ pub(crate) struct DetachNote {
 impl DetachNote {
     pub(crate) fn new(socket: &Path, network: &IdOrName<NetworkId>, container: &str) -> DetachNote {
         let text = format!("{network} {container}");
-        DetachNote { path: directory(socket).join(format!("{:x}", Blake2s256::digest(&text))), text }
+        DetachNote { path: directory(socket).join(hex::encode(Blake2s256::digest(&text))), text }
     }
 
     /// Fails if no agent has run since the host started.

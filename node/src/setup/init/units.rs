@@ -71,7 +71,7 @@ pub fn start_line(program: &Path) -> String {
 
 /// Whether an installed file is warren's to replace, and not one that an operator has written or changed.
 pub fn is_replaceable(text: &str, program: &Path) -> bool {
-    let digest = format!("{:x}", Blake2b512::digest(text.replace(&start_line(program), PACKAGED_START)));
+    let digest = hex::encode(Blake2b512::digest(text.replace(&start_line(program), PACKAGED_START)));
     text.contains(NOTICE) || OLD_UNITS.iter().any(|old| digest.starts_with(old))
 }
 

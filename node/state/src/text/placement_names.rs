@@ -9,8 +9,9 @@ pub fn alias(text: &str) -> Option<Name> {
     if let Some((namespace, pod)) = text.split_once('/') {
         let readable =
             format!("{pod}{IN_NAMESPACE}{namespace}").parse().ok().filter(|_| !pod.contains(IN_NAMESPACE));
-        return readable
-            .or_else(|| format!("pod{IN_NAMESPACE}_{:.16x}", Blake2s256::digest(text)).parse().ok());
+        return readable.or_else(|| {
+            format!("pod{IN_NAMESPACE}_{:.16}", hex::encode(Blake2s256::digest(text))).parse().ok()
+        });
     }
     let long = text.get(text.len().saturating_sub(36)..).filter(|id| uuid::Uuid::try_parse(id).is_ok());
     let short = long.map_or(text, |id| &id[..8]);
@@ -31,6 +32,7 @@ mod tests {
             assert_eq!(alias(text).unwrap().as_str(), "alloc-7cd08c6c");
         }
         assert_eq!(alias("prod/kafka-1").unwrap().as_str(), "kafka-1--prod");
+        assert_eq!(alias("b--c/a").unwrap().as_str(), "pod--_ed79bf3667674ad2");
         assert_ne!(alias("b--c/a").unwrap(), alias("c/a--b").unwrap());
         assert!(alias(&format!("prod/{}", "a.".repeat(100))).is_some());
         assert_eq!([alias("database"), alias(""), alias(&"é".repeat(30))], [None, None, None]);

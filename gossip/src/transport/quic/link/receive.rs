@@ -32,7 +32,7 @@ pub(super) async fn receive_packets(shared: Arc<Shared>, link: Arc<OpenLink>) {
         }
         for (label, packets) in complete {
             if let Some(offer) = prefixes.offer(label, &packets[0], Instant::now()) {
-                let body = postcard::to_stdvec(&offer).expect("an offer is serializable");
+                let body = postcard::to_vec(&offer).expect("an offer is serializable");
                 if link.outbox.try_send(message(MessageKind::Prefix as u8, link.id, &body)).is_ok() {
                     prefixes.add(offer);
                 }

@@ -75,7 +75,7 @@ pub(super) fn update_roster(shared: &Shared, last: &mut Vec<RosterEntry>) {
     let roster: Vec<_> = shared.links.table.borrow().links().filter(|_| is_relay).map(entry).collect();
     let plain = |entry: &RosterEntry| RosterEntry { rtt_us: 0, ..entry.clone() };
     if !roster.iter().map(plain).eq(last.iter().map(plain)) {
-        let body = postcard::to_stdvec(&roster).expect("a roster is serializable");
+        let body = postcard::to_vec(&roster).expect("a roster is serializable");
         shared.links.roster.send_replace(message(MessageKind::Roster as u8, shared.links.own, &body));
         *last = roster;
     }

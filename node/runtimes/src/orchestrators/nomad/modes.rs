@@ -111,7 +111,7 @@ fn write(config: &Config, wanted: &WantedNetworks) -> (bool, Vec<Finding>) {
 /// whether the version has changed.
 fn write_stamp(config: &Config) -> io::Result<bool> {
     let hash = Blake2s256::digest(format!("{:?}", networks(&config.nomad)));
-    let version = format!("echo v1.0.0-x{hash:.12x}\n");
+    let version = format!("echo v1.0.0-x{:.12}\n", hex::encode(hash));
     let marker = load_marker(config);
     let script =
         format!("{STAMP_HEAD}{{ echo >{}; }} 2>/dev/null\n{version}", shell_word(&marker.to_string_lossy()));

@@ -68,7 +68,7 @@ impl AccessKind {
 impl AccessKey {
     /// All releases must derive the tag from the same `identity`.
     pub fn new(kind: AccessKind, name: &str, identity: &[u8]) -> AccessKey {
-        AccessKey(format!("{}{name}/{:x}", kind.prefix(), Blake2b::<U8>::digest(identity)))
+        AccessKey(format!("{}{name}/{}", kind.prefix(), hex::encode(Blake2b::<U8>::digest(identity))))
     }
 
     /// None for a kind of a later release.

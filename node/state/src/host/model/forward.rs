@@ -99,7 +99,7 @@ impl Forward {
             ForwardCommand::Expose => format!("expose-{}.{}", self.app, self.network),
             ForwardCommand::Forward => {
                 let listener = self.ports.iter().map(ForwardedPort::listen_text).min().unwrap_or_default();
-                format!("forward-{:.12}", format!("{:x}", Blake2s256::digest(listener)))
+                format!("forward-{:.12}", hex::encode(Blake2s256::digest(listener)))
             }
         }
     }
