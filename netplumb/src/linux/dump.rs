@@ -10,6 +10,8 @@ use netlink_packet_core::{
     NetlinkPayload, NetlinkSerializable, NlasIterator,
 };
 use netlink_sys::{Socket, SocketAddr};
+use rustix::buffer::spare_capacity;
+use rustix::net::RecvFlags;
 
 /// The length of `struct nlmsghdr`.
 pub(crate) const HEADER_BYTES: usize = 16;
@@ -20,11 +22,11 @@ const DUMPS_MAX: usize = 10;
 
 /// Opens a socket to the kernel, in the calling thread's namespace. The kernel replies within the system call that sends
 /// a request, so a read would block only if the reply had been lost.
-pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
-    let mut socket = Socket::new(protocol)?;
+pub(crate) fn connect(protocol: i32) -> io::Result<Socket> {
+    let socket = Socket::new(protocol)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     // Stop the kernel from including a copy of the request in each error message.
     socket.set_cap_ack(true)?;
     Ok(socket)
@@ -36,11 +38,20 @@ pub(crate) fn dump<I: IntoIterator>(
     socket: &Socket,
     request: impl NetlinkSerializable,
     bytes_max: usize,
+    parse: impl FnMut(&[u8]) -> I,
+) -> io::Result<(Vec<I::Item>, bool)> {
+    dump_encoded(socket, &encode(request, NLM_F_DUMP, 0), bytes_max, parse)
+}
+
+/// Like [`dump`], for a request that is already encoded.
+pub(crate) fn dump_encoded<I: IntoIterator>(
+    socket: &Socket,
+    request: &[u8],
+    bytes_max: usize,
     mut parse: impl FnMut(&[u8]) -> I,
 ) -> io::Result<(Vec<I::Item>, bool)> {
-    let request = encode(request, NLM_F_DUMP, 0);
     until_consistent(|| {
-        socket.send(&request, 0)?;
+        socket.send(request, 0)?;
         let (mut entries, mut is_consistent, mut received) = (Vec::new(), true, 0);
         while received < bytes_max {
             let datagram = receive(socket)?;
@@ -85,7 +96,7 @@ pub(crate) fn encode(request: impl NetlinkSerializable, flags: u16, sequence: u3
 /// Reads one datagram without waiting.
 pub(crate) fn receive(socket: &Socket) -> io::Result<Vec<u8>> {
     let mut datagram = Vec::with_capacity(DATAGRAM_BYTES);
-    socket.recv(&mut datagram, libc::MSG_DONTWAIT)?;
+    rustix::net::recv(socket, spare_capacity(&mut datagram), RecvFlags::DONTWAIT)?;
     Ok(datagram)
 }
 
@@ -139,10 +150,8 @@ pub(crate) fn nested<'a>(list: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::{FromRawFd as _, IntoRawFd as _};
+    use std::os::fd::OwnedFd;
     use std::os::unix::net::UnixDatagram;
-
-    use netlink_packet_route::RouteNetlinkMessage;
 
     use super::*;
 
@@ -158,9 +167,8 @@ mod tests {
             });
             kernel.send(&encoded.collect::<Vec<u8>>()).unwrap();
         }
-        // SAFETY: the descriptor is open, and its ownership moves to the socket.
-        let socket = unsafe { Socket::from_raw_fd(own.into_raw_fd()) };
-        dump(&socket, RouteNetlinkMessage::GetLink(Default::default()), usize::MAX, |reply| [reply[0]])
+        let socket = Socket::from(OwnedFd::from(own));
+        dump_encoded(&socket, b"request", usize::MAX, |reply| [reply[0]])
     }
 
     #[test]

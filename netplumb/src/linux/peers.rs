@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use libc::NETLINK_SOCK_DIAG;
 use netlink_packet_core::{Emitable as _, NetlinkSerializable};
 use netlink_packet_sock_diag::constants::{IPPROTO_TCP, SOCK_DESTROY};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponseHeader, StateFlags};
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::linux::dump::{connect, get};
 use crate::linux::nft::tables::translations;

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
-use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
     InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, LinkAttribute, LinkFlags,
@@ -26,10 +26,11 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use netlink_sys::{Socket, SocketAddr};
 use netplumb::engine::{Framing, open_tun};
 use netplumb::nft;
 use netplumb::state::GuardRules;
+use rtnetlink::packet_core::{Emitable as _, NetlinkMessage, NetlinkPayload};
 use rustix::mount::mount_bind;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use tests::Netns;
@@ -232,7 +233,7 @@ struct Route {
 
 impl Route {
     fn here() -> io::Result<Route> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        let socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_cap_ack(true)?;
@@ -248,10 +249,8 @@ impl Route {
             let mut message = NetlinkMessage::from(request);
             message.header.flags = flags | NLM_F_REQUEST | NLM_F_ACK;
             message.header.sequence_number = self.sequence;
-            message.finalize();
-            let start = bytes.len();
-            bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
-            message.serialize(&mut bytes[start..]);
+            message.emit(&mut bytes).map_err(io::Error::other)?;
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
         }
         self.socket.send(&bytes, 0)?;
         while missing > 0 {
@@ -260,7 +259,7 @@ impl Route {
             while let Some(length) = rest.first_chunk().map(|b| u32::from_ne_bytes(*b) as usize) {
                 let message = NetlinkMessage::<Message>::deserialize(rest).map_err(io::Error::other)?;
                 if let NetlinkPayload::Error(answer) = message.payload {
-                    if answer.code.is_some() {
+                    if !answer.is_ack() {
                         return Err(answer.to_io());
                     }
                     missing -= 1;
@@ -316,7 +315,7 @@ fn veth(port: u32, binding: BorrowedFd<'_>, mac: [u8; 6]) -> Message {
         LinkAttribute::NetNsFd(binding.as_raw_fd()),
     ];
     let kind = LinkInfo::Kind(InfoKind::Veth);
-    let data = LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer)));
+    let data = LinkInfo::Data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
     let mut message = LinkMessage::default();
     message.header.index = port;
     message.attributes = vec![
@@ -352,7 +351,7 @@ fn local_fdb_entry(port: u32, mac: [u8; 6]) -> Message {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = port;
-    message.header.state = NeighbourState::Noarp;
+    message.header.state = NeighbourState::NoArp;
     message.header.flags = NeighbourFlags::Controller;
     message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.to_vec())];
     Message::NewNeighbour(message)
@@ -378,7 +377,7 @@ fn new_address(index: u32, address: IpNet) -> Message {
     message.attributes = vec![
         AddressAttribute::Local(address.addr()),
         AddressAttribute::Address(address.addr()),
-        AddressAttribute::Flags(AddressFlags::Nodad),
+        AddressAttribute::Flags(AddressFlags::NoDad),
     ];
     Message::NewAddress(message)
 }

@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::link::{
     InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVeth, InfoVxlan, LinkAttribute,
-    LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
+    LinkExtMask, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -153,8 +153,8 @@ pub(crate) fn check_ifname(name: &str) -> Result<(), Error> {
 impl Rtnl {
     /// The link with this name.
     pub(crate) fn link(&mut self, name: &str) -> io::Result<Option<Link>> {
-        let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
-        let asked = LinkUnspec::new_with_name(name).append_extra_attribute(skip_stats);
+        let skip_stats = LinkAttribute::ExtMask(LinkExtMask::SkipStats);
+        let asked = LinkUnspec::new_with_name(name).append_attribute(skip_stats);
         match self.get(RouteNetlinkMessage::GetLink(asked.build()))? {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(Some(link.into())),
             _ => Ok(None),
@@ -163,7 +163,7 @@ impl Rtnl {
 
     /// The link with this index.
     pub(crate) fn link_at(&mut self, index: u32) -> io::Result<Option<Link>> {
-        match self.get(RouteNetlinkMessage::GetLink(LinkUnspec::new_with_index(index).build()))? {
+        match self.get(RouteNetlinkMessage::GetLink(LinkUnspec::new_with_ifindex(index).build()))? {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(Some(link.into())),
             _ => Ok(None),
         }
@@ -171,8 +171,8 @@ impl Rtnl {
 
     /// All links by name.
     pub(crate) fn links(&mut self) -> io::Result<BTreeMap<String, Link>> {
-        let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
-        let asked = LinkMessageBuilder::<LinkUnspec>::new().append_extra_attribute(skip_stats);
+        let skip_stats = LinkAttribute::ExtMask(LinkExtMask::SkipStats);
+        let asked = LinkMessageBuilder::<LinkUnspec>::new().append_attribute(skip_stats);
         let entries = self.dump(RouteNetlinkMessage::GetLink(asked.build()))?;
         let links = entries.into_iter().filter_map(|entry| match entry {
             RouteNetlinkMessage::NewLink(link) => Some(Link::from(link)),
@@ -188,14 +188,14 @@ impl Rtnl {
         attributes: Vec<LinkAttribute>,
         up: bool,
     ) -> io::Result<()> {
-        let link = LinkUnspec::new_with_index(index);
-        let link = attributes.into_iter().fold(link, LinkMessageBuilder::append_extra_attribute);
+        let link = LinkUnspec::new_with_ifindex(index);
+        let link = attributes.into_iter().fold(link, LinkMessageBuilder::append_attribute);
         self.set(if up { link.up() } else { link })
     }
 
     /// Sets a link down. The kernel then removes its routes and neighbours.
     pub(crate) fn set_link_down(&mut self, index: u32) -> io::Result<()> {
-        self.set(LinkUnspec::new_with_index(index).down())
+        self.set(LinkUnspec::new_with_ifindex(index).down())
     }
 
     /// Removes a link if it exists.
@@ -203,7 +203,7 @@ impl Rtnl {
         match self.link(name)? {
             None => Ok(()),
             Some(link) => {
-                let gone = LinkUnspec::new_with_index(link.index).build();
+                let gone = LinkUnspec::new_with_ifindex(link.index).build();
                 absent(self.request(RouteNetlinkMessage::DelLink(gone), 0))
             }
         }
@@ -234,7 +234,7 @@ impl Rtnl {
         // temporary name, that leaves nothing half done after a crash.
         let last_there = netns::enter(target, || Rtnl::open()?.last_index())??;
         let free_index = self.last_index()?.max(last_there) + 1;
-        self.create_link(link.index(free_index))
+        self.create_link(link.ifindex(free_index))
     }
 
     fn last_index(&mut self) -> io::Result<u32> {
@@ -260,7 +260,7 @@ impl Rtnl {
     pub(crate) fn port(&mut self, name: &str, flags: PortFlags) -> io::Result<()> {
         let bridge = self.index(BRIDGE)?;
         let Some(link) = self.link(name)? else { return Err(io::Error::from_raw_os_error(libc::ENODEV)) };
-        let port = || LinkUnspec::new_with_index(link.index);
+        let port = || LinkUnspec::new_with_ifindex(link.index);
         if link.up && link.master != Some(bridge) {
             self.set(port().down())?;
         }
@@ -278,7 +278,7 @@ impl Rtnl {
     pub(crate) fn change_vxlan(&mut self, index: u32, local: IpAddr, mtu: u32) -> io::Result<()> {
         self.change_link(at(of_kind(InfoKind::Vxlan, index), local).learning(false))?;
         // Set the MTU separately, because the kernel does not accept both changes in one message (vxlan_nl2conf).
-        self.set(LinkUnspec::new_with_index(index).mtu(mtu))
+        self.set(LinkUnspec::new_with_ifindex(index).mtu(mtu))
     }
 
     /// Creates `vxlan0` in `target`. Its UDP socket stays in this socket's namespace. The device is not bound to a
@@ -306,7 +306,7 @@ impl Rtnl {
             .mtu(mtu)
             .address(mac.0.to_vec())
             .setns_by_fd(target.as_raw_fd());
-        let pair = InfoData::Veth(InfoVeth::Peer(there.build()));
+        let pair = InfoData::Veth(vec![InfoVeth::Peer(there.build())]);
         self.create_link(LinkVeth::new(name, ETHERNET).mtu(mtu).set_info_data(pair))
     }
 }
@@ -314,7 +314,7 @@ impl Rtnl {
 /// A change to an existing link. Omits the link's name, because some kernels (such as 6.1) reject that attribute while
 /// the link is up.
 fn of_kind<T: Default>(kind: InfoKind, index: u32) -> LinkMessageBuilder<T> {
-    LinkMessageBuilder::new_with_info_kind(kind).index(index)
+    LinkMessageBuilder::new_with_info_kind(kind).ifindex(index)
 }
 
 /// Sets the local tunnel endpoint.
@@ -411,7 +411,7 @@ impl Rtnl {
                 (link == vxlan, flags.contains(NeighbourFlags::Own), vtep)
             {
                 table.remote.entry(mac).or_default().insert(Vtep { address, port });
-            } else if entry.header.state == NeighbourState::Noarp && !flags.contains(NeighbourFlags::Own) {
+            } else if entry.header.state == NeighbourState::NoArp && !flags.contains(NeighbourFlags::Own) {
                 table.local.insert(mac, link);
             }
         }
@@ -466,7 +466,7 @@ fn local_entry(port: u32, mac: Mac) -> NeighbourMessage {
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = port;
     // The state that `bridge fdb` calls static.
-    message.header.state = NeighbourState::Noarp;
+    message.header.state = NeighbourState::NoArp;
     message.header.flags = NeighbourFlags::Controller;
     message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.0.to_vec())];
     message

@@ -2,11 +2,13 @@
 
 use std::io;
 
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_route::neighbour_table::NeighbourTableMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 
-use crate::linux::dump::{connect, dump, nested};
+use super::socket::append_request;
+use crate::linux::dump::{connect, dump_encoded, nested};
 
 /// The length of `struct ndtmsg`.
 const HEADER_BYTES: usize = 4;
@@ -34,8 +36,9 @@ impl NeighbourTable {
         request.header.family = if is_ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
 
         // The first message describes the table. One for each interface would follow.
-        let request = RouteNetlinkMessage::GetNeighbourTable(request);
-        let (tables, _) = dump(&connect(NETLINK_ROUTE)?, request, 1, parse)?;
+        let mut encoded = Vec::new();
+        append_request(&mut encoded, RouteNetlinkMessage::GetNeighbourTable(request), NLM_F_DUMP, 0)?;
+        let (tables, _) = dump_encoded(&connect(NETLINK_ROUTE)?, &encoded, 1, parse)?;
         Ok(tables.into_iter().next())
     }
 }

@@ -85,24 +85,24 @@ impl Rtnl {
 
     /// Sets a route through a link with this source address.
     pub(crate) fn set_route(&mut self, index: u32, destination: IpNet, source: IpAddr) -> io::Result<()> {
-        let route = through(index, destination)?.pref_source(source).map_err(io::Error::other)?;
+        let route = through(index, destination).pref_source(source);
         self.request(RouteNetlinkMessage::NewRoute(route.build()), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes a route through a link.
     pub(crate) fn delete_route(&mut self, index: u32, destination: IpNet) -> io::Result<()> {
-        absent(self.request(RouteNetlinkMessage::DelRoute(through(index, destination)?.build()), 0))
+        absent(self.request(RouteNetlinkMessage::DelRoute(through(index, destination).build()), 0))
     }
 
     /// Sets an `unreachable` route with the lowest priority.
     pub(crate) fn set_unreachable(&mut self, destination: IpNet) -> io::Result<()> {
-        let route = unreachable(destination)?.build();
+        let route = unreachable(destination).build();
         self.request(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes an `unreachable` route.
     pub(crate) fn delete_unreachable(&mut self, destination: IpNet) -> io::Result<()> {
-        absent(self.request(RouteNetlinkMessage::DelRoute(unreachable(destination)?.build()), 0))
+        absent(self.request(RouteNetlinkMessage::DelRoute(unreachable(destination).build()), 0))
     }
 
     /// Routes of the main table, for IPv4 and IPv6.
@@ -132,11 +132,11 @@ fn address_message(index: u32, address: IpNet) -> AddressMessage {
     message.header.family = family(address);
     message.header.prefix_len = address.prefix_len();
     message.header.index = index;
-    message.header.flags = AddressHeaderFlags::Nodad;
+    message.header.flags = AddressHeaderFlags::NoDad;
     message.attributes =
         vec![AddressAttribute::Local(address.addr()), AddressAttribute::Address(address.addr())];
     if let IpNet::V6(_) = address {
-        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
     }
     message
 }
@@ -144,23 +144,23 @@ fn address_message(index: u32, address: IpNet) -> AddressMessage {
 /// Builds routes of either family.
 type RouteBuilder = RouteMessageBuilder<IpAddr>;
 
-fn through(index: u32, destination: IpNet) -> io::Result<RouteBuilder> {
-    let route = route(destination, RouteType::Unicast)?.output_interface(index);
-    Ok(match destination {
+fn through(index: u32, destination: IpNet) -> RouteBuilder {
+    let route = route(destination, RouteType::Unicast).output_interface(index);
+    match destination {
         // Each network of a container has this route.
         IpNet::V4(STABLE_RANGE) => route.scope(RouteScope::Link).priority(index),
         IpNet::V4(_) => route.scope(RouteScope::Link),
         IpNet::V6(_) => route.priority(METRIC6),
-    })
+    }
 }
 
-fn unreachable(destination: IpNet) -> io::Result<RouteBuilder> {
-    Ok(route(destination, RouteType::Unreachable)?.priority(UNREACHABLE_METRIC))
+fn unreachable(destination: IpNet) -> RouteBuilder {
+    route(destination, RouteType::Unreachable).priority(UNREACHABLE_METRIC)
 }
 
-fn route(destination: IpNet, kind: RouteType) -> io::Result<RouteBuilder> {
-    let route = RouteBuilder::new().protocol(PROTOCOL).kind(kind);
-    route.destination_prefix(destination.network(), destination.prefix_len()).map_err(io::Error::other)
+fn route(destination: IpNet, kind: RouteType) -> RouteBuilder {
+    let route = RouteBuilder::new_static().protocol(PROTOCOL).kind(kind);
+    route.destination_prefix(destination.network(), destination.prefix_len())
 }
 
 fn family(net: IpNet) -> AddressFamily {

@@ -6,12 +6,13 @@ use std::borrow::Cow;
 use std::io;
 use std::os::fd::AsRawFd;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, NetlinkPayload, NlasIterator};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NlasIterator};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use rtnetlink::packet_core::{Emitable as _, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 
-use crate::linux::dump::{HEADER_BYTES, connect, encode, is_interrupted, kind, messages, until_consistent};
+use crate::linux::dump::{HEADER_BYTES, connect, is_interrupted, kind, messages, until_consistent};
 
 /// Requests per write. Their replies fit into the default receive buffer.
 const PIPELINE: usize = 64;
@@ -88,9 +89,9 @@ impl Rtnl {
     /// Reads the entries of a table that match `message`. Filtering happens in the kernel, because a container's table
     /// can be very large.
     pub(crate) fn dump_some(&mut self, message: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
-        self.socket.set_netlink_get_strict_chk(true)?;
+        self.socket.set_netlink_strict_chk(true)?;
         let entries = self.dump(message);
-        self.socket.set_netlink_get_strict_chk(false)?;
+        self.socket.set_netlink_strict_chk(false)?;
         entries
     }
 
@@ -99,7 +100,7 @@ impl Rtnl {
         let first = self.sequence;
         let mut bytes = Vec::new();
         for (message, flags) in requests {
-            bytes.extend(encode(message, flags, self.sequence));
+            append_request(&mut bytes, message, flags, self.sequence)?;
             self.sequence = self.sequence.wrapping_add(1);
         }
         self.socket.send(&bytes, 0)?;
@@ -125,9 +126,9 @@ impl Rtnl {
                         answers.entries.push(entry);
                         continue;
                     }
-                    NetlinkPayload::Error(error) => error.code.map(|_| error.to_io()),
+                    NetlinkPayload::Error(error) => (!error.is_ack()).then(|| error.to_io()),
                     NetlinkPayload::Done(done) => {
-                        (done.code < 0).then(|| io::Error::from_raw_os_error(-done.code))
+                        done.code.filter(|code| *code < 0).map(|code| io::Error::from_raw_os_error(-code))
                     }
                     _ => continue,
                 };
@@ -137,6 +138,21 @@ impl Rtnl {
         }
         Ok(answers)
     }
+}
+
+/// Encodes a request at the end of `bytes`, padded so that another one may follow.
+pub(super) fn append_request(
+    bytes: &mut Vec<u8>,
+    message: RouteNetlinkMessage,
+    flags: u16,
+    sequence: u32,
+) -> io::Result<()> {
+    let header = NetlinkHeader::new(NLM_F_REQUEST | flags, sequence, 0);
+    NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message))
+        .emit(bytes)
+        .map_err(io::Error::other)?;
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    Ok(())
 }
 
 /// Removes the attributes that `Link` does not use from a link message, and leaves other messages as they are. The

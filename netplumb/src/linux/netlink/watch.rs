@@ -10,9 +10,9 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::OnceLock;
 
+use libc::NETLINK_ROUTE;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
 use netlink_sys::{Socket, SocketAddr};
 use parking_lot::Mutex;
 use socket2::{SockFilter, SockRef};
@@ -161,8 +161,8 @@ fn register(socket: &Socket) -> Option<AsyncFd<OwnedFd>> {
 
 /// Opens a socket that receives the messages of these multicast groups from all namespaces that have an id.
 pub(super) fn open_socket(groups: u32) -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
-    socket.set_non_blocking(true)?;
+    let socket = Socket::new(NETLINK_ROUTE)?;
+    socket.set_nonblocking(true)?;
     set_option(&socket, libc::SOL_NETLINK, libc::NETLINK_LISTEN_ALL_NSID, 1)?;
     let enlarge = |option| set_option(&socket, libc::SOL_SOCKET, option, BUFFER_BYTES as libc::c_int);
     // In a user namespace, the limit is net.core.rmem_max.
@@ -239,7 +239,7 @@ fn is_link_address_or_route(message: &[u8]) -> bool {
 /// The id of the namespace at `path`. Assigns one if it has none.
 pub(super) fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
     let netns = netns::open(path).map_err(io::Error::other)?;
-    let descriptor = NsidAttribute::Fd(netns.as_raw_fd() as u32);
+    let descriptor = NsIdAttribute::Fd(netns.as_raw_fd() as u32);
     let mut host = host.lock();
     let asked = |host: &mut Rtnl| -> io::Result<Option<i32>> {
         let answer = host.get(RouteNetlinkMessage::GetNsId(message(vec![descriptor.clone()])))?;
@@ -251,20 +251,20 @@ pub(super) fn netns_id(path: &Path, host: &Mutex<Rtnl>) -> io::Result<i32> {
     if let Some(id) = asked(&mut host)? {
         return Ok(id);
     }
-    let any = NsidAttribute::Id(-1);
+    let any = NsIdAttribute::Id(-1);
     host.request(RouteNetlinkMessage::NewNsId(message(vec![descriptor.clone(), any])), 0)?;
     asked(&mut host)?.ok_or_else(|| io::Error::other("the kernel assigned no id to the namespace"))
 }
 
-fn message(attributes: Vec<NsidAttribute>) -> NsidMessage {
-    let mut message = NsidMessage::default();
+fn message(attributes: Vec<NsIdAttribute>) -> NsIdMessage {
+    let mut message = NsIdMessage::default();
     message.attributes = attributes;
     message
 }
 
-fn id(message: &NsidMessage) -> Option<i32> {
+fn id(message: &NsIdMessage) -> Option<i32> {
     message.attributes.iter().find_map(|attribute| match attribute {
-        NsidAttribute::Id(id) => Some(*id),
+        NsIdAttribute::Id(id) => Some(*id),
         _ => None,
     })
 }

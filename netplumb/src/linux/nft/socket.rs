@@ -3,8 +3,9 @@
 pub(super) mod foreign;
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
 };
@@ -14,7 +15,6 @@ use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::net::sockopt;
 
 use crate::linux::dump::{connect, dump, encode, get, messages};
@@ -65,8 +65,7 @@ impl NftSocket {
 
     /// Takes over another process's socket and discards any unread replies.
     pub(super) fn adopt(socket: OwnedFd) -> NftSocket {
-        // SAFETY: the descriptor is open, and its ownership moves to the socket.
-        let socket = unsafe { Socket::from_raw_fd(socket.into_raw_fd()) };
+        let socket = Socket::from(socket);
         while socket.recv_from_full().is_ok() {}
         NftSocket { socket, family: NetfilterProtoFamily::Inet, sequence: 0 }
     }

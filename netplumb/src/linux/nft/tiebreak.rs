@@ -115,14 +115,13 @@ impl Tiebreak {
     /// Fails if the kernel has refused the last request. Leaves a queued packet in the socket.
     fn check_refusal(&self) -> io::Result<()> {
         const REFUSAL_BYTES_MAX: usize = 1024;
-        let mut datagram = Vec::with_capacity(REFUSAL_BYTES_MAX);
-        if let Err(error) = self.0.inner().recv(&mut datagram, libc::MSG_DONTWAIT | libc::MSG_PEEK)
-            && error.kind() != io::ErrorKind::WouldBlock
-        {
-            return Err(error);
-        }
+        let mut datagram = [0; REFUSAL_BYTES_MAX];
+        let length = match self.0.inner().recv(&mut datagram, libc::MSG_DONTWAIT | libc::MSG_PEEK) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+            received => received?,
+        };
 
-        for message in messages(&datagram) {
+        for message in messages(&datagram[..length]) {
             payload(message)?;
         }
         Ok(())

@@ -3,10 +3,10 @@
 use std::fs;
 use std::io;
 
+use libc::NETLINK_SOCK_DIAG;
 use netlink_packet_core::NetlinkSerializable;
 use netlink_packet_sock_diag::SOCK_DIAG_BY_FAMILY;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::linux::dump::{dump, nested};
 

@@ -5,9 +5,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddrV4};
 use std::time::{Duration, SystemTime};
 
+use libc::NETLINK_GENERIC;
 use netlink_packet_core::{DefaultNla, Emitable as _, NetlinkSerializable};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_GENERIC;
 
 use crate::linux::dump::{attributes, dump, get, nested};
 use crate::model::state::{AllowedIps, PrivateKey, PublicKey};

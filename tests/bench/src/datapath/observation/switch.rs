@@ -47,7 +47,7 @@ impl<'a> Switch<'a> {
         };
         for (container, _) in members {
             wait_observed(container.netns(), 1, 0);
-            let open = || netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER);
+            let open = || netlink_sys::Socket::new(libc::NETLINK_NETFILTER);
             switch.sockets.push(container.netns().try_enter(open)??);
         }
         switch.set(Level::Off, false)?;
