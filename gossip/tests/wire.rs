@@ -155,7 +155,7 @@ async fn a_response_may_be_a_page(network: &mut impl Network) {
     };
     assert_eq!(ask(RESPONSE_BYTES_MAX).await.unwrap().len(), RESPONSE_BYTES_MAX);
     let overlong = ask(RESPONSE_BYTES_MAX + 1).await;
-    assert!(matches!(overlong, Err(RequestError::NoResponse(_))), "{overlong:?}");
+    std::assert_matches!(overlong, Err(RequestError::NoResponse(_)));
 }
 
 async fn requests_get_a_response(network: &mut impl Network) {
@@ -191,7 +191,7 @@ async fn a_dropped_request_is_an_error(network: &mut impl Network) {
         timeout(patience(BOUND), async { tokio::join!(a.request(b.advertise(), vec![1]), drop_it) })
             .await
             .unwrap();
-    assert!(matches!(answer, Err(RequestError::NoResponse(_))), "{answer:?}");
+    std::assert_matches!(answer, Err(RequestError::NoResponse(_)));
 }
 
 async fn the_receiver_notices_that_the_sender_has_given_up(network: &mut impl Network) {

@@ -213,7 +213,7 @@ fn an_interface_can_be_added_only_once() {
     let udp: OwnedFd = a.bind.run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).into();
     let (tun, udp) = (Arc::new(a.bind.run(|| open_tun("wg9", Framing::VnetHeader).unwrap())), Arc::new(udp));
     let again = Interface { tun, udp, config: a.config() };
-    assert!(matches!(engine.add("m1", again, vec![]), Err(EngineError::Exists(_))));
+    std::assert_matches!(engine.add("m1", again, vec![]), Err(EngineError::Exists(_)));
     assert!(a.pings("10.240.0.2", ""), "the existing interface still works");
 }
 
@@ -222,7 +222,7 @@ fn unknown_interfaces_are_errors() {
     let engine = sharded();
     let b = Member::new(2);
     let unknown = engine.set_peers("m9", vec![b.as_peer(b.endpoint(), false)]);
-    assert!(matches!(unknown, Err(EngineError::NoInterface(_))));
+    std::assert_matches!(unknown, Err(EngineError::NoInterface(_)));
     assert!(engine.observe("m9").is_none());
 }
 

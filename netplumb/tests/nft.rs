@@ -186,9 +186,9 @@ fn changed_rules_are_detected_and_repaired() {
 fn invalid_names_are_rejected() {
     let netns = Netns::new();
     let long = GuardRules { ifname: "sixteen-bytes-xx".to_owned(), ..rules() };
-    assert!(matches!(netns.run(move || nft::install("m1", &long)), Err(NftError::Name(_))));
+    std::assert_matches!(netns.run(move || nft::install("m1", &long)), Err(NftError::Name(_)));
     for member in [String::new(), "m".repeat(101), "m\0".to_owned()] {
-        assert!(matches!(netns.run(move || nft::install(&member, &rules())), Err(NftError::Name(_))));
+        std::assert_matches!(netns.run(move || nft::install(&member, &rules())), Err(NftError::Name(_)));
     }
 }
 

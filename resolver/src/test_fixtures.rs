@@ -97,7 +97,7 @@ impl TestQuery {
     pub(crate) fn reply(&self, scope: &Scope, rng: &mut impl Rng) -> (Vec<u8>, Message) {
         let mut out = Vec::new();
         let outcome = answer(&self.bytes(), scope, self.transport, rng, &mut out);
-        assert!(matches!(outcome, Outcome::Reply { .. }), "{outcome:?}");
+        std::assert_matches!(outcome, Outcome::Reply { .. });
         let message = parse_message(&out);
         (out, message)
     }

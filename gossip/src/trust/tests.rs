@@ -64,8 +64,8 @@ fn only_valid_certificates_of_the_regions_ca_are_trusted() {
     }
     let elsewhere = issue(&self::ca("s"));
     assert_eq!(trust.verify(&elsewhere, &[], NOW).unwrap_err(), Untrusted::Region("s".parse().unwrap()));
-    assert!(matches!(trust.verify(ca.certificate(), &[], NOW), Err(Untrusted::Malformed(_))));
-    assert!(matches!(trust.verify(&b"junk"[..].into(), &[], NOW), Err(Untrusted::Malformed(_))));
+    std::assert_matches!(trust.verify(ca.certificate(), &[], NOW), Err(Untrusted::Malformed(_)));
+    std::assert_matches!(trust.verify(&b"junk"[..].into(), &[], NOW), Err(Untrusted::Malformed(_)));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_revoked_key_is_not_trusted_in_any_certificate() {
     assert_eq!(merge(&mut trust, &revocation("a", &key, &ca)), Ok(true));
     assert_eq!(merge(&mut trust, &revocation("a", &key, &ca)), Ok(false), "the key is already revoked");
     let renewed = ca.issue(&host("a"), &key.verifying_key(), Validity::after(NOW, 2 * YEAR));
-    assert!(matches!(trust.verify(&renewed, &[], NOW), Err(Untrusted::Revoked(_))));
+    std::assert_matches!(trust.verify(&renewed, &[], NOW), Err(Untrusted::Revoked(_)));
     let mut elsewhere = self::trust(&ca);
     assert_eq!(merge(&mut elsewhere, &trust.statements()), Ok(true));
     assert_eq!((elsewhere.revoked(), elsewhere.fingerprint()), (trust.revoked(), trust.fingerprint()));
@@ -138,7 +138,7 @@ fn issuers_issue_until_they_are_revoked() {
     let by_issuer = [SigningKey::generate(), SigningKey::generate()].map(|key| by_issuer("c", &key));
     assert_eq!(merge(&mut trust, &by_issuer[0]), Ok(true));
     assert_eq!(merge(&mut trust, &revocation("b", issuer.key(), &ca)), Ok(true));
-    assert!(matches!(trust.verify(&certificate, &[], NOW), Err(Untrusted::Revoked(_))));
+    std::assert_matches!(trust.verify(&certificate, &[], NOW), Err(Untrusted::Revoked(_)));
     assert_eq!(
         merge(&mut trust, &by_issuer[1]),
         Err(InvalidStatement::Signer),
@@ -223,7 +223,7 @@ fn only_a_ca_of_the_region_changes_the_cas() {
         old.issue(&host("a"), &SigningKey::generate().verifying_key(), Validity::after(NOW, 60));
     assert_eq!(trust.verify(&certificate, &[], NOW).unwrap_err(), Untrusted::Authority);
     let elsewhere = authorities(4, &[&ca("s")], &[], &new);
-    assert!(matches!(merge(&mut trust, &elsewhere), Err(InvalidStatement::Certificate(_))));
+    std::assert_matches!(merge(&mut trust, &elsewhere), Err(InvalidStatement::Certificate(_)));
     // After a restart, the files still have the old CA.
     let restarted = self::trust(&old).restored(&trust.stored_statements()).unwrap();
     assert_eq!(restarted.authorities(), trust.authorities());

@@ -390,7 +390,7 @@ mod tests {
         let device = File::open("/dev/null").unwrap();
         for descriptor in [socket.as_raw_fd(), device.as_raw_fd()] {
             let stored = NetnsRef { path: format!("/proc/self/fd/{descriptor}").into(), cookie: 1 };
-            assert!(matches!(stored.open(), Err(Error::NetnsRecycled(_))));
+            std::assert_matches!(stored.open(), Err(Error::NetnsRecycled(_)));
         }
     }
 }

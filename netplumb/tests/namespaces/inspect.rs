@@ -14,11 +14,11 @@ async fn a_container_can_be_inspected_by_pid() {
     assert_eq!(seen.netns.cookie, space.netns().cookie);
     assert_eq!(host.kernel.inspect_container(&source(Some(seen.inode))).await.unwrap(), seen);
     let other = host.kernel.inspect_container(&source(Some(seen.inode + 1))).await;
-    assert!(matches!(other, Err(Error::NetnsRecycled(_))));
+    std::assert_matches!(other, Err(Error::NetnsRecycled(_)));
     let source = source(None);
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(matches!(host.kernel.inspect_container(&source).await, Err(Error::ProcessGone(_))));
+    std::assert_matches!(host.kernel.inspect_container(&source).await, Err(Error::ProcessGone(_)));
 }
 
 /// Docker renames the interface while its container is inspected.
@@ -66,7 +66,7 @@ async fn the_hosts_own_namespace_is_recognized() {
 async fn other_kinds_of_namespaces_are_rejected() {
     let host = Host::new();
     let none = NetnsSource::Path("/proc/self/ns/mnt".into());
-    assert!(matches!(host.kernel.inspect_container(&none).await, Err(Error::NotNetns(_))));
+    std::assert_matches!(host.kernel.inspect_container(&none).await, Err(Error::NotNetns(_)));
 }
 
 #[test]

@@ -277,7 +277,7 @@ async fn a_vni_can_be_used_once_per_port<T: Twin>() {
     let mut reconciler = Reconciler::new(kernel.clone());
     let report = reconciler.reconcile(&both, &owned_objects(&both), Prune::All).await;
     assert!(report.member_error(NETWORK, "a").is_none());
-    assert!(matches!(report.member_error("pn-2", "z"), Some(Error::VniInUse { vni: VNI, port: PORT })));
+    std::assert_matches!(report.member_error("pn-2", "z"), Some(Error::VniInUse { vni: VNI, port: PORT }));
     Arc::make_mut(both.networks.get_mut("pn-2").unwrap()).fabric.local.port = PORT + 1;
     let report = reconciler.reconcile(&both, &owned_objects(&both), Prune::All).await;
     assert!(report.is_clean(), "{:?}", report.errors().collect::<Vec<_>>());
@@ -312,10 +312,10 @@ async fn objects_of_a_stopped_container_can_be_removed<T: Twin>() {
 
     twin.stop_container(&netns);
     assert!(!kernel.netns_exists(&netns, seen.inode).await);
-    assert!(matches!(
+    std::assert_matches!(
         kernel.inspect_container(&NetnsSource::Path(netns.path.clone())).await,
         Err(Error::NetnsGone(_))
-    ));
+    );
     let report = reconciler.audit().await;
     assert!(matches!(report.member_error(NETWORK, "a"), Some(Error::NetnsGone(_))), "{report:?}");
     // Removals in a missing namespace succeed.
@@ -408,9 +408,9 @@ async fn missing_objects_are_errors<T: Twin>() {
     let interface = netplumb::state::InterfaceRef { netns: recycled, ifname: "wg0".to_owned() };
     let (network, member) = (network(), "a".to_owned());
     let op = Op::Container { network, member, interface, change: ContainerChange::Loopback };
-    assert!(matches!(kernel.apply(&op).await, Err(Error::NetnsRecycled(_))));
+    std::assert_matches!(kernel.apply(&op).await, Err(Error::NetnsRecycled(_)));
     assert_eq!(kernel.underlay_mtu(LOCAL.into()).await.unwrap(), 1500);
-    assert!(matches!(kernel.underlay_mtu(REMOTE.into()).await, Err(Error::NoSuchAddress(_))));
+    std::assert_matches!(kernel.underlay_mtu(REMOTE.into()).await, Err(Error::NoSuchAddress(_)));
     assert_eq!(kernel.preflight().await, []);
 }
 

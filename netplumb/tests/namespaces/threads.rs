@@ -138,7 +138,7 @@ async fn threads_that_cannot_be_turned_off_are_reported_and_the_member_works() {
     };
     let report = std::thread::scope(|scope| scope.spawn(reconcile).join().unwrap());
     let errors: Vec<&Error> = report.errors().map(|(_, error)| error).collect();
-    assert!(matches!(errors[..], [Error::PeerThreads { .. }]), "{errors:?}");
+    std::assert_matches!(errors[..], [Error::PeerThreads { .. }]);
     assert!(report.member_error(NETWORK, "a").is_none());
     assert_eq!(container.run("wg show denied peers").lines().count(), 20);
 }

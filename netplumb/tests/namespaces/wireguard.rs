@@ -120,7 +120,7 @@ async fn interfaces_that_are_not_owned_are_never_created_or_changed() {
     container.run("ip link del wg0");
     for op in &ops {
         let error = world.hosts[0].kernel.apply(op).await.unwrap_err();
-        assert!(matches!(&error, Error::Missing { .. } | Error::Netlink { .. }), "{error:?}");
+        std::assert_matches!(&error, Error::Missing { .. } | Error::Netlink { .. });
         assert!(!container.succeeds("ip link show wg0"), "after {op:?}");
     }
     // Simulate another program creating a WireGuard interface with the same name.

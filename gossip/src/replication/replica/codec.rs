@@ -176,7 +176,7 @@ mod tests {
     async fn after_an_overlong_message_the_next_one_is_encoded() {
         let mut codec = Codec::open().await.unwrap();
         let overlong = syn(&"x".repeat(65_510));
-        assert!(matches!(codec.encode(overlong).await, Err(CodecError::TooLong)));
+        std::assert_matches!(codec.encode(overlong).await, Err(CodecError::TooLong));
         let bytes = codec.encode(syn("next")).await.unwrap();
         assert_eq!(codec.decode(&bytes).await.unwrap(), syn("next"));
     }

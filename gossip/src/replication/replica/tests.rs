@@ -40,7 +40,7 @@ async fn a_syn_is_answered_whatever_the_size_of_the_digest() {
     let message = ChitchatMessage::Syn { cluster_id: "r".to_owned(), digest: Default::default() };
     let syn = ChitchatEnvelope { version: ProtocolVersion::V1, message };
     b.send(address(1), Envelope::Value(Box::new(SimulatedDigest { message: syn, short: None }), 8));
-    assert!(matches!(next(&b, 1).await, Some(ChitchatMessage::SynAck { .. })));
+    std::assert_matches!(next(&b, 1).await, Some(ChitchatMessage::SynAck { .. }));
     assert_eq!(*rounds.compared().borrow(), 0, "only rounds that this host started are counted");
 }
 
@@ -51,7 +51,7 @@ async fn only_requested_digests_are_sent() {
     replica.lock().await.replace(&Owner::new("b", 1, address(2)), &[], 1, 0);
     rounds.start(address(2), DigestForm::Whole);
     rounds.start(address(2), DigestForm::Whole);
-    assert!(matches!(next(&b, 60).await, Some(ChitchatMessage::Syn { .. })));
+    std::assert_matches!(next(&b, 60).await, Some(ChitchatMessage::Syn { .. }));
     assert!(next(&b, 60).await.is_none(), "a second digest was sent");
 }
 

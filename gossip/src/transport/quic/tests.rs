@@ -347,15 +347,15 @@ async fn a_host_without_a_certificate_can_only_request_to_join() {
         assert!(presented.contains(ca.certificate()));
         assert_eq!(answer, b"reply to hello");
         let long = vec![0; 5000];
-        assert!(matches!(
+        std::assert_matches!(
             join::ask((([127, 0, 0, 1], 0).into(), host.advertise(), None), hash, &long).await,
             Err(Unanswered::Silent(_))
-        ));
+        );
         let other = CertificateHash::of(authority().certificate());
-        assert!(matches!(
+        std::assert_matches!(
             join::ask((([127, 0, 0, 1], 0).into(), host.advertise(), None), other, b"").await,
             Err(Unanswered::OtherCa)
-        ));
+        );
 
         // Try the gossip protocol without a certificate.
         let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();

@@ -177,7 +177,7 @@ async fn a_host_joins_through_any_host_and_talks_to_all() {
     for host in [&first, &second] {
         // An unknown request gets no response, but the connection is accepted.
         let error = timeout(Duration::from_secs(5), third.request(host.address(), vec![99])).await.unwrap();
-        assert!(matches!(error, Err(gossip::RequestError::NoResponse(_))), "{error:?}");
+        std::assert_matches!(error, Err(gossip::RequestError::NoResponse(_)));
     }
 }
 

@@ -268,7 +268,7 @@ mod tests {
         unhealthy.discovery.unhealthy = true;
 
         for replica in [drained, unhealthy] {
-            assert!(matches!(handover_to(&[replica], None), Handover::NoSuccessor(_)));
+            std::assert_matches!(handover_to(&[replica], None), Handover::NoSuccessor(_));
         }
     }
 

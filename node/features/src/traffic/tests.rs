@@ -153,7 +153,7 @@ fn errors_and_marks_expire_and_totals_stay() {
     counting.now += Duration::from_secs(60);
     let Edge { failing, approximate, http, .. } = counting.read(Some(flows(1)), 1);
     assert_eq!((failing, approximate), (false, false));
-    assert!(matches!(http, Some(EdgeRequests { requests: 100, errors: 10, p50_us: None, .. })));
+    std::assert_matches!(http, Some(EdgeRequests { requests: 100, errors: 10, p50_us: None, .. }));
 }
 
 #[test]
@@ -193,8 +193,8 @@ fn a_host_reports_only_on_its_own_members() {
     let example = ["0000000000000003", "00000000000000ff"];
     let edge = json!({ "totals": { "connections": 5 }, "state": { "unanswered": 1, "example": example } });
     let merged = |host, from| Counting::new(None).merge(&[(host, report(from, "api", &edge))]).0;
-    assert!(matches!(merged("a", "shop")[..], [Edge { connections: 5, .. }]));
-    assert!(matches!(merged("b", "shop")[..], [Edge { connections: 0, unanswered: 1, .. }]));
+    std::assert_matches!(merged("a", "shop")[..], [Edge { connections: 5, .. }]);
+    std::assert_matches!(merged("b", "shop")[..], [Edge { connections: 0, unanswered: 1, .. }]);
     assert_eq!(merged("c", "shop"), []);
     assert_eq!(merged("a", "<script>")[0].from, Workload::other());
     assert_eq!(merged("a", "shop")[0].to_member, "0000000000000001".parse().ok());

@@ -149,7 +149,7 @@ fn tables_work_beside_old_hosts(hosts: &[Host], release: Release) {
     let _echoes = [db.echo(PORT), web.echo(PORT)];
     eventually(seconds(10), "the rule allows web", || web.ask_tcp(to, PORT).map_err(|e| e.to_string()));
     assert!(job.ask_tcp(to, PORT).is_err());
-    assert!(matches!(db.addresses("web")[..], [address] if address != from));
+    std::assert_matches!(db.addresses("web")[..], [address] if address != from);
     if release == Release::V0_2_0 {
         assert_eq!(web.addresses("db"), [to]);
         run("network update mixed --rules enforce").refused(6, &["members on b, c", "upgrade"]);

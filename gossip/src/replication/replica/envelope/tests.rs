@@ -81,7 +81,7 @@ async fn chitchat_reads_rewritten_messages() {
                 peer.send(&syn(b"")).await.unwrap();
                 let length = peer.recv(&mut buffer).await.unwrap();
                 let Rewritten { message, own_heartbeat } = rewritten(&buffer[..length]).unwrap();
-                assert!(matches!(own_heartbeat, Some(1..)));
+                std::assert_matches!(own_heartbeat, Some(1..));
                 let kind = usize::from(buffer[3]);
                 match codec.decode(&message).await.unwrap().message {
                     ChitchatMessage::Syn { cluster_id, digest } => {
@@ -108,7 +108,7 @@ async fn chitchat_reads_an_expanded_digest_like_a_whole_one() {
     let ChitchatMessage::Syn { digest: expected, .. } = whole else { panic!("{whole:?}") };
 
     let message = codec.decode(&expanded(RoundMessage::Syn, &entries).unwrap()).await.unwrap().message;
-    assert!(matches!(&message, ChitchatMessage::Syn { digest, .. } if *digest == expected), "{message:?}");
+    std::assert_matches!(&message, ChitchatMessage::Syn { digest, .. } if *digest == expected);
     let message = codec.decode(&expanded(RoundMessage::SynAck, &entries).unwrap()).await.unwrap().message;
     assert_eq!(message, ChitchatMessage::SynAck { digest: expected, delta: Default::default() });
 }

@@ -167,7 +167,7 @@ fn a_server_that_dies_leaves_requests_without_a_response() {
     let mut c = Conversation::default();
     assert_eq!(c.request(GET).close(), "GET /a - -");
     c.request(GET);
-    assert!(matches!(c.exchanges.finish(0)[..], [Exchange { status: None, .. }]));
+    std::assert_matches!(c.exchanges.finish(0)[..], [Exchange { status: None, .. }]);
 }
 
 #[test]

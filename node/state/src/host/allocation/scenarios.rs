@@ -93,7 +93,7 @@ async fn a_new_host_coordinates_only_after_the_stabilization_period() {
         "a and b hand the address over at once"
     );
     let early = world.request(&host("new"), &host("b"), &address_request(address, true));
-    assert!(matches!(early, Some(AllocationResponse::RetryAfter(_))), "{early:?}");
+    std::assert_matches!(early, Some(AllocationResponse::RetryAfter(_)));
     world.advance(STABILIZATION_PERIOD);
     let late = world.request(&host("new"), &host("b"), &address_request(address, true));
     assert_eq!(late, Some(AllocationResponse::Address(address)), "the earlier grant to host a has expired");
@@ -251,7 +251,7 @@ async fn a_network_fills_to_its_last_address() {
     world.update_all(&region);
     let counts = Ledger::from_view(&region.view).claims(pn()).count_addresses();
     assert_eq!((counts.held, counts.conflicts), (1022, 0));
-    assert!(matches!(world.allocate("b", &addresses_only).0, Err(AllocationError::Full { .. })));
+    std::assert_matches!(world.allocate("b", &addresses_only).0, Err(AllocationError::Full { .. }));
 }
 
 /// Each round with an unresponsive coordinator takes 300 ms.

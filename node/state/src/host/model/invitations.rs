@@ -392,10 +392,10 @@ mod tests {
         all.add(VerifyingKey([3; 32]), open(NOW, 1, Some(two.clone())));
         let mut ask = |invitation, key, tells| redeem(&mut all, &asking(invitation, key, tells), NOW);
         assert_eq!([ask(2, old_key, false), ask(1, old_key, false)], [Ok(one.clone()), Ok(one)]);
-        assert!(matches!(ask(3, old_key, false), Err(JoinRefused::OtherLimit { .. })));
-        assert!(matches!(ask(3, new_key, false), Err(JoinRefused::NameTaken { .. })));
-        assert!(matches!(ask(1, new_key, true), Err(JoinRefused::NameTaken { .. })));
-        assert!(matches!(ask(2, new_key, true), Err(JoinRefused::Used { .. })));
+        std::assert_matches!(ask(3, old_key, false), Err(JoinRefused::OtherLimit { .. }));
+        std::assert_matches!(ask(3, new_key, false), Err(JoinRefused::NameTaken { .. }));
+        std::assert_matches!(ask(1, new_key, true), Err(JoinRefused::NameTaken { .. }));
+        std::assert_matches!(ask(2, new_key, true), Err(JoinRefused::Used { .. }));
         assert_eq!([ask(3, new_key, true), ask(3, new_key, true)], [Ok(two.clone()), Ok(two)]);
         assert!(all.replaced.keys().eq([&old_key]));
     }
@@ -405,7 +405,7 @@ mod tests {
         let mut invitations = invitations(5);
         redeem(&mut invitations, &request(1, "b", 2), NOW).unwrap();
         let thief = request(1, "b", 3);
-        assert!(matches!(redeem(&mut invitations, &thief, NOW), Err(JoinRefused::NameTaken { .. })));
+        std::assert_matches!(redeem(&mut invitations, &thief, NOW), Err(JoinRefused::NameTaken { .. }));
         // The key was revoked, so the name has no owner.
         invitations.redeem(&thief, &"a".parse().unwrap(), (None, None), NOW).unwrap();
         assert_eq!(invitations.owner(&thief.wanted.host), Some(&thief.key));
