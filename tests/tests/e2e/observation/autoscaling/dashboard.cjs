@@ -1,7 +1,7 @@
 // Checks a dashboard against the types of Grafana's package @grafana/schema: node dashboard.cjs FILE
 const assert = require('node:assert/strict');
+const { spawnSync } = require('node:child_process');
 const fs = require('node:fs');
-const ts = require('typescript');
 
 const TYPES = `
 import type { Dashboard, GraphFieldConfig } from '@grafana/schema';
@@ -22,9 +22,12 @@ function errors(text) {
   ]);
   const lines = [[dashboard, 'Dashboard'], ...checks].map(([json, type]) => `(${JSON.stringify(json)}) satisfies Json<${type}>;`);
   fs.writeFileSync('dashboard.ts', TYPES + lines.join('\n'));
-  const options = { strict: true, skipLibCheck: true, types: [], module: ts.ModuleKind.Preserve };
-  const found = ts.getPreEmitDiagnostics(ts.createProgram(['dashboard.ts'], options));
-  return found.map(({ messageText }) => ts.flattenDiagnosticMessageText(messageText, '\n'));
+
+  const options = ['--strict', '--skipLibCheck', '--module', 'preserve', '--noEmit'];
+  const compiler = spawnSync('node_modules/.bin/tsc', [...options, 'dashboard.ts'], { encoding: 'utf8' });
+  const found = compiler.stdout?.match(/error TS\d+: .*/g) ?? [];
+  assert.equal(compiler.status === 0, found.length === 0, `tsc did not run: ${compiler.error ?? compiler.stderr}`);
+  return found;
 }
 
 const text = fs.readFileSync(process.argv[2], 'utf8');
