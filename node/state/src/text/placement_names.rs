@@ -32,7 +32,7 @@ mod tests {
             assert_eq!(alias(text).unwrap().as_str(), "alloc-7cd08c6c");
         }
         assert_eq!(alias("prod/kafka-1").unwrap().as_str(), "kafka-1--prod");
-        assert_eq!(alias("b--c/a").unwrap().as_str(), "pod--_ed79bf3667674ad2");
+        assert_eq!(alias("c/a--b").unwrap().as_str(), "pod--_5b970dc9c09653dd");
         assert_ne!(alias("b--c/a").unwrap(), alias("c/a--b").unwrap());
         assert!(alias(&format!("prod/{}", "a.".repeat(100))).is_some());
         assert_eq!([alias("database"), alias(""), alias(&"é".repeat(30))], [None, None, None]);
