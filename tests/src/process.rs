@@ -77,13 +77,14 @@ pub fn signal(child: &Child, signal: Signal) {
     kill_process(pid, signal).unwrap_or_else(|e| panic!("kill {pid:?}: {e}"));
 }
 
-/// The `warren` binary: `WARREN_BIN` if set, otherwise next to this executable or one directory up.
+/// The `warren` binary: `WARREN_BIN` if set, otherwise the nearest one in or above this executable's directory.
 pub fn warren() -> PathBuf {
     if let Some(path) = std::env::var_os("WARREN_BIN") {
         return path.into();
     }
     let own = std::env::current_exe().expect("this executable has a path");
-    let beside = own.ancestors().skip(1).take(2).map(|dir| dir.join("warren"));
+    // Cargo puts a test into `debug/build/PACKAGE/HASH/out`, and the binaries into `debug`.
+    let beside = own.ancestors().skip(1).take(5).map(|dir| dir.join("warren"));
     beside.into_iter().find(|path| path.is_file()).unwrap_or_else(|| {
         panic!("no `warren` beside {}: run `cargo build -p node` first, or set WARREN_BIN", own.display())
     })
