@@ -68,7 +68,7 @@ const visits = {
     await page.goto(`${PAGE}?network=shop`);
     await shows(page, '#problems', 'no packets');
     await audit(page, 'broken');
-    await page.locator('[id="wide/worker/mailer"].bad rect').click();
+    await page.locator('[id="wide/worker/mailer"].bad text').click();
     await shows(page, '#steps', 'The path fails at underlay');
     await audit(page, 'explain', false);
   },
