@@ -25,9 +25,9 @@ use axum::extract::{Path as UrlPath, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use node_api::{self as api, ApiState};
-use node_features::connections::{Limit, serve};
+use node_features::connections::{Limit, serve, serve_each};
 use node_state::error::{Error, ErrorKind};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -61,6 +61,7 @@ pub struct Plugin {
     /// The socket's file, if this process created it.
     file: Option<PathBuf>,
     socket: OwnedFd,
+    /// Whether the agent is stopping. Each open connection holds a receiver.
     stopping: watch::Sender<bool>,
 }
 
@@ -81,8 +82,6 @@ struct Driver {
     requesters: Requesters,
     /// The endpoints that have not joined yet, by id.
     created: watch::Sender<BTreeMap<String, CreatedEndpoint>>,
-    /// Whether the agent is stopping. Each call in progress holds a receiver.
-    stopping: watch::Sender<bool>,
 }
 
 impl Plugin {
@@ -104,15 +103,13 @@ impl Plugin {
             requesters: Requesters::new(engine.clone()),
             engine,
             created: watch::Sender::default(),
-            stopping: stopping.clone(),
         };
         let routes = Router::new().route("/{method}", post(call_or_redirect)).with_state(driver);
-        let serving =
-            tokio::spawn(async move { _ = serve(listener, routes, Limit::Wait(CONNECTIONS_MAX)).await });
+        let serving = tokio::spawn(serve_calls(listener, routes, stopping.clone()));
         Ok(Plugin { serving, file, socket, stopping })
     }
 
-    /// Accepts no more calls, and waits until those in progress have a response.
+    /// Accepts no more calls, and waits until those that it has accepted have a response.
     pub async fn stop(&mut self) {
         self.serving.abort();
         let _ = (&mut self.serving).await;
@@ -141,6 +138,13 @@ impl Plugin {
         }
         api::bind(socket)
     }
+}
+
+/// Gives each connection a receiver of `stopping`, so that [`Plugin::stop`] waits for it. A handler alone would not do: it
+/// starts after the request has been read, and ends before its response is written.
+async fn serve_calls(listener: tokio::net::UnixListener, routes: Router, stopping: watch::Sender<bool>) {
+    let limit = Limit::Wait(CONNECTIONS_MAX);
+    serve_each(listener, limit, |_| routes.clone().layer(Extension(stopping.subscribe()))).await;
 }
 
 /// Answers Docker at `socket` while `work` runs on a host whose agent has stopped. Docker removes no endpoint and no
@@ -178,10 +182,11 @@ async fn allow_removal(UrlPath(method): UrlPath<String>, _body: Bytes) -> Respon
 /// broken call without its body. But it follows a redirect, on a new connection that waits for the next agent.
 async fn call_or_redirect(
     State(driver): State<Driver>,
+    Extension(mut stopping): Extension<watch::Receiver<bool>>,
     UrlPath(method): UrlPath<String>,
     body: Bytes,
 ) -> Response {
-    let (mut stopping, again) = (driver.stopping.subscribe(), format!("/{method}"));
+    let again = format!("/{method}");
     if !*stopping.borrow() {
         let grace_ends = async {
             let _ = stopping.changed().await;

@@ -5,11 +5,13 @@ use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tests::clients::http;
 use tests::clients::traffic::{Echo, ask_tcp, ask_udp};
 use tests::ids::{AP, AP2, PN, PN2, name};
 use tests::programs::docker::{Docker, IMAGE};
+use tests::wait::pause;
 use tests::{Host, Lab, Netns, eventually, patience, seconds, want};
 
 const PORT: u16 = 3000;
@@ -197,6 +199,31 @@ fn no_connection_stays_idle(docker: &Docker) {
         let response = http::read_response(stream).unwrap();
         assert!(response.has_header("connection: close"), "{response:?}");
     }
+}
+
+/// Docker repeats a call that got no response without its body, and the container then does not start.
+#[test]
+fn a_stopping_agent_responds_on_each_connection_that_it_has_accepted() {
+    let lab = Lab::new("last-call");
+    let host = lab.host("a");
+    let docker = Docker::start(&host);
+    host.restart_agent();
+
+    let mut stream = UnixStream::connect(docker.plugin()).unwrap();
+    write!(stream, "POST /IpamDriver.RequestAddress HTTP/1.1\r\nHost: plugin\r\nContent-Length: 2\r\n\r\n")
+        .unwrap();
+    // The agent accepts connections in their order.
+    call(&docker, "Plugin.Activate", b"");
+
+    host.signal_agent(Signal::TERM);
+    eventually(seconds(20), "the agent is stopping", || want(host.log().contains("stopping"), host.log()));
+    // An agent that does not wait has ended by then.
+    pause(seconds(1));
+    stream.write_all(b"{}").expect("the connection is still open");
+
+    let response = http::read_response(stream).unwrap();
+    assert_eq!(response.status, 307, "{response:?}");
+    assert_eq!(host.wait_end(), 0);
 }
 
 fn call(docker: &Docker, method: &str, body: &[u8]) -> Value {
