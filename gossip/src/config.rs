@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{WallClock, generation_max};
-use crate::id::{HostId, NetworkId};
+use crate::id::{HostId, MemberId, NetworkId};
 use crate::records::liveness::Timings;
 use crate::records::view::KnownHost;
 use crate::trust::identity::Identity;
@@ -45,6 +45,8 @@ pub struct InheritedMember {
     pub host: HostId,
     /// Its network.
     pub network: NetworkId,
+    /// Its id. A restarted container has a new one, even at the same address.
+    pub member: MemberId,
     /// Its address there.
     pub address: Ipv4Addr,
 }

@@ -4,6 +4,7 @@
 //! the records that have changed are parsed, and each view shares the unchanged parts of the previous one.
 
 mod departures;
+mod inherited;
 mod parsing;
 mod reading;
 
@@ -17,13 +18,14 @@ use imbl::OrdMap;
 use tokio::time::Instant;
 
 use super::replica::StoredState;
-use crate::config::{Config, InheritedMember};
+use crate::config::Config;
 use crate::id::{HostId, MemberId, NetworkId};
 use crate::records::liveness::{HeartbeatSample, Liveness, LivenessTracker, Timings};
-use crate::records::owner::{Owner, shared_node_id};
+use crate::records::owner::Owner;
 use crate::records::view::{Host, HostRecords, RecordSource, RegionMemory, TunnelState, View, ago};
 use crate::transport::counters::Counters;
 pub(crate) use departures::Vanished;
+use inherited::InheritedMembers;
 use parsing::{ParsedRecords, RecordParser};
 
 /// One generation of a host, as chitchat's failure detector sees it.
@@ -64,8 +66,7 @@ pub(crate) struct ViewBuilder {
     vanished: BTreeMap<(HostId, NetworkId, MemberId), Vanished>,
     /// Whether the initial sync is complete: all records of the region have arrived.
     synced: bool,
-    /// See [`Config::inherited_members`].
-    inherited_members: Vec<InheritedMember>,
+    inherited_members: InheritedMembers,
     /// Whether seeds are configured.
     has_seeds: bool,
     duplicate: Option<SocketAddr>,
@@ -188,7 +189,7 @@ impl ViewBuilder {
             hosts: BTreeMap::new(),
             vanished: BTreeMap::new(),
             synced: false,
-            inherited_members: config.inherited_members.clone(),
+            inherited_members: InheritedMembers::new(&config.inherited_members),
             has_seeds: false,
             duplicate: None,
             changed: BTreeSet::new(),
@@ -322,26 +323,6 @@ impl ViewBuilder {
             if track.confirm(RecordSource::Snapshot) {
                 self.changed.insert(node_id.clone());
             }
-        }
-    }
-
-    /// Takes back the confirmation of a host's records if they lack an inherited member.
-    ///
-    /// For a host that no longer gossips, a snapshot's sender may have nothing but its own disk. Trusting those records
-    /// would cut off the host's newest containers.
-    pub(crate) fn doubt_if_outdated(&mut self, node_id: &str) {
-        let accepted = self.hosts.get_mut(node_id).and_then(|track| track.accepted.as_mut());
-        let Some(accepted) = accepted.filter(|accepted| accepted.source == RecordSource::Snapshot) else {
-            return;
-        };
-
-        let records = accepted.records.members.iter();
-        let listed = BTreeSet::from_iter(records.map(|((network, _), record)| (*network, record.address)));
-        let mut inherited = self.inherited_members.iter().filter(|member| member.host == accepted.host);
-        if let Some(member) = inherited.find(|member| !listed.contains(&(member.network, member.address))) {
-            tracing::debug!(?member, "the snapshot lacks an inherited member");
-            accepted.source = RecordSource::Disk;
-            self.changed.insert(shared_node_id(node_id));
         }
     }
 

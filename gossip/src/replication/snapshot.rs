@@ -205,14 +205,15 @@ impl Snapshot {
             outcome = std::mem::replace(&mut outcome, Ok(())).and(verified);
             is_valid
         };
-        let mut retained = Vec::new();
+        let mut gossiping = BTreeSet::new();
         for page in self.pages() {
             for host in page.deltas.iter().filter(|host| verify(&host.sealed())) {
                 builder.restore(&host.known(self.at), host.live(), now);
+                gossiping.insert(host.node_id.to_owned());
             }
             for host in page.retained.iter().filter(|host| verify(&host.sealed())) {
                 builder.restore(&host.known(self.at), host.live(), now);
-                retained.push(host.node_id.clone());
+                gossiping.remove(&host.node_id);
             }
             for vanished in page.vanished.iter().filter(|vanished| verify(&vanished.last.sealed())) {
                 let members = vanished.members.iter().map(|(key, ms)| (key.as_str(), ago(*ms, self.at)));
@@ -220,10 +221,7 @@ impl Snapshot {
             }
         }
         builder.set_complete();
-
-        for node_id in &retained {
-            builder.doubt_if_outdated(node_id);
-        }
+        builder.doubt_outdated_hosts(&gossiping);
         outcome
     }
 

@@ -1,3 +1,4 @@
+mod inherited;
 mod successors;
 mod versions;
 
@@ -60,9 +61,12 @@ impl Seen {
 
 impl Region {
     fn of(known: &[KnownHost]) -> Self {
+        Self::configured(&Config { known_hosts: known.to_vec(), ..config("a") })
+    }
+
+    fn configured(config: &Config) -> Self {
         let now = Instant::now();
-        let config = Config { known_hosts: known.to_vec(), ..config("a") };
-        let mut builder = ViewBuilder::new(&config, Arc::default(), now);
+        let mut builder = ViewBuilder::new(config, Arc::default(), now);
         builder.begin_generation(1, address(b'a'), now);
         Self { builder, now, seen: vec![seen("a", 1, 1, &[host("a")])] }
     }

@@ -9,7 +9,7 @@ use gossip::record::MemberState;
 use gossip::view::{RecordSource, TunnelState};
 use gossip::{InheritedMember, Liveness, View};
 use node_state::host::allocation::Ledger;
-use node_state::host::projection::{HostReach, host_of_member, zone_member};
+use node_state::host::projection::{HostReach, host_of_member, id_of_member, zone_member};
 use resolver::{Preference, ZoneMember};
 
 use super::saved::SavedNames;
@@ -67,9 +67,11 @@ impl InheritedZones {
     pub(super) fn members(&self) -> Vec<InheritedMember> {
         let mut members = Vec::new();
         for (network, zone) in &self.zones {
-            for (address, member) in &zone.members {
-                if let Some(host) = host_of_member(member) {
-                    members.push(InheritedMember { host, network: *network, address: *address });
+            for (address, saved) in &zone.members {
+                if let Some(host) = host_of_member(saved)
+                    && let Some(member) = id_of_member(saved)
+                {
+                    members.push(InheritedMember { host, network: *network, member, address: *address });
                 }
             }
         }

@@ -27,7 +27,7 @@ pub use self::ownership::{Ownership, owned_objects};
 pub use self::reach::HostReach;
 pub use self::readiness::{ListedFlags, Readiness};
 pub use self::stable_name::StableName;
-pub use self::zone::{fingerprint, host_of_member, serial, zone_member};
+pub use self::zone::{fingerprint, host_of_member, id_of_member, serial, zone_member};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};

@@ -1,6 +1,7 @@
 //! The engine answers while no agent does: in each runtime's containers, and for both C libraries.
 
 pub mod handover;
+mod outdated_disks;
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use blake2::Blake2b;
 use blake2::digest::{Digest as _, consts::U8};
 use gossip::View;
-use gossip::id::{AppId, HostId, NetworkId};
+use gossip::id::{AppId, HostId, MemberId, NetworkId};
 use gossip::liveness::Liveness;
 use gossip::record::MemberRecord;
 use resolver::{Preference, TxtRecord, ZoneMember};
@@ -83,8 +83,17 @@ fn txt_record(key: &MemberKey, record: &MemberRecord) -> TxtRecord {
 
 /// A member's host, from its TXT record.
 pub fn host_of_member(member: &ZoneMember) -> Option<HostId> {
-    let name = member.txt.iter().find_map(|text| text.strip_prefix(b"host="))?;
-    str::from_utf8(name).ok()?.parse().ok()
+    txt_value(member, "host=")?.parse().ok()
+}
+
+/// A member's id, from its TXT record.
+pub fn id_of_member(member: &ZoneMember) -> Option<MemberId> {
+    txt_value(member, "member=")?.parse().ok()
+}
+
+fn txt_value<'m>(member: &'m ZoneMember, prefix: &str) -> Option<&'m str> {
+    let value = member.txt.iter().find_map(|text| text.strip_prefix(prefix.as_bytes()))?;
+    str::from_utf8(value).ok()
 }
 
 /// The SOA serial of a zone, from the sum of its members' fingerprints. All hosts compute the same serial, in whatever

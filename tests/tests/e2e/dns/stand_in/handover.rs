@@ -14,7 +14,7 @@ use tests::workloads::calls::{Call, Caller};
 use tests::{Host, Lab, eventually, patience, process, seconds, wait, want};
 
 #[track_caller]
-fn wait_for_address(client: &CalledApp, name: &str, server: &CalledApp) {
+pub(super) fn wait_for_address(client: &CalledApp, name: &str, server: &CalledApp) {
     eventually(seconds(30), &format!("{name} resolves"), || {
         let reply = client.container.lookup(name, RecordType::A).map_err(|error| error.to_string())?;
         want(reply.addresses == [IpAddr::from(server.attached.address)], reply)
@@ -30,7 +30,7 @@ fn wait_for_no_name_server(client: &CalledApp) {
 }
 
 #[track_caller]
-fn assert_none_failed(calls: &[Call]) {
+pub(super) fn assert_none_failed(calls: &[Call]) {
     let failed = Vec::from_iter(calls.iter().filter(|call| call.server.is_err()));
     assert!(calls.len() > 50 && failed.is_empty(), "of {} calls: {failed:?}", calls.len());
 }

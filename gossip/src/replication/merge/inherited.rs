@@ -1,0 +1,61 @@
+//! Finds outdated records by comparing them with the members that the previous agent had in DNS. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use super::ViewBuilder;
+use crate::config::InheritedMember;
+use crate::id::NetworkId;
+use crate::records::owner::shared_node_id;
+use crate::records::record::MemberState;
+use crate::records::view::{HostRecords, RecordSource};
+
+/// The [inherited members](crate::Config::inherited_members), by network and address.
+#[derive(Debug)]
+pub(super) struct InheritedMembers(BTreeMap<NetworkId, BTreeMap<Ipv4Addr, InheritedMember>>);
+
+impl InheritedMembers {
+    pub(super) fn new(members: &[InheritedMember]) -> InheritedMembers {
+        let mut networks = BTreeMap::<NetworkId, BTreeMap<_, _>>::new();
+        for member in members {
+            networks.entry(member.network).or_default().insert(member.address, member.clone());
+        }
+        InheritedMembers(networks)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &InheritedMember> {
+        self.0.values().flat_map(BTreeMap::values)
+    }
+}
+
+impl ViewBuilder {
+    /// Takes back a snapshot's confirmation of each host whose records would take the name from an inherited member.
+    /// `gossiping` has the node ids of the hosts whose records the snapshot's sender has received by gossip.
+    ///
+    /// For any other host, the sender may have nothing but its own disk. Trusting those records would cut off the
+    /// host's newest containers.
+    pub(crate) fn doubt_outdated_hosts(&mut self, gossiping: &BTreeSet<String>) {
+        for member in self.inherited_members.iter() {
+            let node_id = member.host.node_id();
+            let Some(accepted) = self.hosts.get_mut(&*node_id).and_then(|track| track.accepted.as_mut())
+            else {
+                continue;
+            };
+            if accepted.source != RecordSource::Snapshot || gossiping.contains(&node_id) {
+                continue;
+            }
+
+            if !gives_name(&accepted.records, member) {
+                tracing::debug!(?member, "the snapshot does not confirm an inherited member");
+                accepted.source = RecordSource::Disk;
+                self.changed.insert(shared_node_id(&node_id));
+            }
+        }
+    }
+}
+
+/// Whether these records of its host put the member into DNS, at its address.
+fn gives_name(records: &HostRecords, member: &InheritedMember) -> bool {
+    let Some(record) = records.members.get(&(member.network, member.member.clone())) else { return false };
+    record.state == MemberState::Ready && record.address == member.address && !records.host.draining
+}

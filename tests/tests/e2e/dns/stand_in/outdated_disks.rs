@@ -1,0 +1,89 @@
+//! After a crash of all agents, the stored views have a running container's address, but in an outdated record.
+
+use std::fs;
+use std::path::PathBuf;
+
+use tests::faults::victim::CalledApp;
+use tests::workloads::calls::{CALL_PORT, Call, Caller};
+use tests::{Host, Lab, eventually, patience, seconds, wait};
+
+use super::handover::{assert_none_failed, wait_for_address};
+
+/// A client on `near` calls `db` on `far`. The witnesses later send a snapshot of what their disks say about `far`.
+struct Region {
+    client: CalledApp,
+    near: Host,
+    far: Host,
+    witnesses: [Host; 2],
+}
+
+impl Region {
+    fn start(lab: &Lab) -> Region {
+        let mut hosts = lab.region(&["near", "far", "b", "c"]);
+        let near = hosts.remove(0);
+        let far = hosts.remove(0);
+        let witnesses = [hosts.remove(0), hosts.remove(0)];
+        let client = CalledApp::start(&near, "client", &[]);
+
+        Region { client, near, far, witnesses }
+    }
+
+    fn view_file(&self) -> PathBuf {
+        self.near.dir().join("state/view.json")
+    }
+
+    /// Stops the witnesses, and returns the present view of `near`. A busy host saves its view only once an hour.
+    fn save_views(&self) -> Vec<u8> {
+        for witness in &self.witnesses {
+            witness.stop_agent();
+        }
+        self.near.stop_agent();
+        let view = fs::read(self.view_file()).unwrap();
+
+        self.near.restart_agent();
+        view
+    }
+
+    fn wait_for_db(&self, db: &CalledApp) {
+        wait_for_address(&self.client, "db", db);
+        eventually(seconds(30), "db answers", || {
+            self.client.container.ask_tcp(db.attached.address, CALL_PORT).map_err(|error| error.to_string())
+        });
+        wait::pause(patience(seconds(1)));
+    }
+
+    /// Kills the remaining agents, and starts all but that of `far`. Returns the client's calls to `db` in that time.
+    fn crash_and_return_with(&self, old_view: &[u8]) -> Vec<Call> {
+        let caller = Caller::start(self.client.container.netns(), vec!["db".to_owned()]);
+        self.near.kill_agent();
+        self.far.kill_agent();
+        fs::write(self.view_file(), old_view).unwrap();
+
+        for witness in &self.witnesses {
+            witness.start_agent();
+        }
+        for witness in &self.witnesses {
+            witness.wait_hosts(2);
+        }
+        self.near.restart_agent();
+        self.near.wait_hosts(3);
+
+        wait::pause(seconds(8));
+        caller.stop()
+    }
+}
+
+#[test]
+fn a_name_stays_although_the_disks_say_that_its_host_is_drained() {
+    let lab = Lab::new("old-drain");
+    let region = Region::start(&lab);
+    let db = CalledApp::start(&region.far, "db", &[]);
+    region.wait_for_db(&db);
+    region.far.warren(&["drain", "--host"]).ok();
+    let old_view = region.save_views();
+
+    region.far.warren(&["drain", "--host", "--off"]).ok();
+    region.wait_for_db(&db);
+
+    assert_none_failed(&region.crash_and_return_with(&old_view));
+}
