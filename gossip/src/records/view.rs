@@ -187,6 +187,18 @@ impl Host {
         self.records.limit.is_set()
     }
 
+    /// Leaves a member out of these records, in a way that is safe to save: the lower version lets gossip replace them,
+    /// and without a signature, no snapshot has them.
+    pub fn leave_out_member(&mut self, key: &(NetworkId, MemberId)) {
+        self.version = self.version.saturating_sub(1).max(1);
+
+        let records = Arc::make_mut(&mut self.records);
+        records.members.remove(key);
+        if let Some(seal) = &mut records.seal {
+            seal.signature = None;
+        }
+    }
+
     /// The MTU that it imposes on the region. A limited host imposes none: links carry what its line cannot.
     pub fn imposed_mtu(&self) -> Option<u32> {
         (!self.is_limited()).then_some(self.records.host.mtu)

@@ -463,7 +463,7 @@ impl ViewBuilder {
         let track = self.hosts.get(node_id)?;
         let accepted = track.accepted()?;
         let is_own = node_id == self.own_node_id;
-        let host = Host {
+        let mut host = Host {
             generation: accepted.generation,
             version: accepted.version,
             address: accepted.address,
@@ -474,6 +474,9 @@ impl ViewBuilder {
             source: accepted.source,
             records: accepted.records.clone(),
         };
+        if !is_own {
+            self.inherited_members.remove_former_holders(&mut host);
+        }
         Some((accepted.host.clone(), host))
     }
 

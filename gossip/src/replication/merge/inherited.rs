@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 
 use super::ViewBuilder;
 use crate::config::InheritedMember;
-use crate::id::NetworkId;
+use crate::id::{MemberId, NetworkId};
 use crate::records::owner::shared_node_id;
 use crate::records::record::MemberState;
-use crate::records::view::{HostRecords, RecordSource};
+use crate::records::view::{Host, HostRecords, RecordSource};
 
 /// The [inherited members](crate::Config::inherited_members), by network and address.
 #[derive(Debug)]
@@ -25,6 +25,34 @@ impl InheritedMembers {
 
     fn iter(&self) -> impl Iterator<Item = &InheritedMember> {
         self.0.values().flat_map(BTreeMap::values)
+    }
+
+    /// Removes the members whose addresses belong to other inherited members, while the host is unconfirmed.
+    ///
+    /// Those are former holders, such as a container before its restart. In the kernel, they would displace the peer
+    /// that is in use.
+    pub(super) fn remove_former_holders(&self, host: &mut Host) {
+        if host.source != RecordSource::Disk {
+            return;
+        }
+
+        for key in self.former_holders(&host.records) {
+            tracing::debug!(host = %host.records.host.name, ?key, "leaving a former holder out of the view");
+            host.leave_out_member(&key);
+        }
+    }
+
+    fn former_holders(&self, records: &HostRecords) -> Vec<(NetworkId, MemberId)> {
+        let mut former_holders = Vec::new();
+        for ((network, member), record) in records.members.iter() {
+            let inherited = self.0.get(network).and_then(|members| members.get(&record.address));
+            if record.state != MemberState::Released
+                && inherited.is_some_and(|holder| holder.member != *member)
+            {
+                former_holders.push((*network, member.clone()));
+            }
+        }
+        former_holders
     }
 }
 

@@ -55,3 +55,18 @@ async fn a_snapshot_confirms_a_silent_host_only_if_its_inherited_members_keep_th
         assert!(!is_stale_after_snapshot(&records, &BTreeSet::from([b().node_id()])), "{records:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_former_holder_of_an_inherited_address_is_left_out_until_its_host_confirms_it() {
+    let records = [host("b"), member_with(2, record_of(1)), member(3)];
+    let mut region = region_with_stored(&records);
+    let view = region.after(INTERVAL);
+    assert_eq!(region.members("b"), 1);
+
+    // The next agent finds only this view, and no saved names.
+    let next_region = Region::of(&known(&view));
+    for mut region in [region, next_region] {
+        region.read_state(seen("b", 5, 3, &records));
+        assert_eq!(region.members("b"), 2);
+    }
+}

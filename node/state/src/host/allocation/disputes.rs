@@ -305,12 +305,7 @@ impl Disputes {
     pub fn without_rivals(&self, mut view: Arc<View>) -> Arc<View> {
         for Dispute { rival: MemberKey { host, network, member }, .. } in &self.late_claims {
             let Some(host) = Arc::make_mut(&mut view).hosts.get_mut(host) else { continue };
-            // Lower the version so that gossip replaces these records, and drop the signature so that they are left out
-            // of snapshots.
-            host.version = host.version.saturating_sub(1).max(1);
-            let records = Arc::make_mut(&mut host.records);
-            records.members.remove(&(*network, member.clone()));
-            records.seal.iter_mut().for_each(|seal| seal.signature = None);
+            host.leave_out_member(&(*network, member.clone()));
         }
         view
     }

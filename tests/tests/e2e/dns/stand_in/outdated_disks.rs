@@ -87,3 +87,23 @@ fn a_name_stays_although_the_disks_say_that_its_host_is_drained() {
 
     assert_none_failed(&region.crash_and_return_with(&old_view));
 }
+
+/// A restarted container usually keeps its address, but it is a new member with a new key.
+#[test]
+fn a_container_keeps_its_address_although_the_disks_give_it_to_the_former_holder() {
+    let lab = Lab::new("old-holder");
+    let region = Region::start(&lab);
+    let former = CalledApp::start(&region.far, "former", &[]);
+    wait_for_address(&region.client, "former", &former);
+    let old_view = region.save_views();
+
+    former.container.detach("shop").ok();
+    let db = CalledApp::start(&region.far, "db", &["--address", &former.attached.address.to_string()]);
+    region.wait_for_db(&db);
+
+    assert_none_failed(&region.crash_and_return_with(&old_view));
+
+    region.far.restart_agent();
+    region.near.wait_hosts(4);
+    region.wait_for_db(&db);
+}
