@@ -193,6 +193,9 @@ pub struct Peer {
     /// members before they had it as a peer. Takes effect when the peer is added to an existing interface, or when this
     /// flag becomes true. Not part of the observed state.
     pub initiate_handshake: bool,
+    /// Its record may be older than the kernel's peer, so it does not replace the member's present key. Not part of the
+    /// observed state.
+    pub is_unconfirmed: bool,
 }
 
 /// The nftables rules of one member that do not depend on its peers. The others are its network's [`Tables`].

@@ -121,6 +121,7 @@ pub(crate) fn peer(network: u8, slot: u8, chosen: (u8, u8, bool)) -> Peer {
         mac: mac(network, slot),
         allowed_ips: v6.into_iter().chain([IpAddr::V4(address)]).collect(),
         initiate_handshake: false,
+        is_unconfirmed: false,
     }
 }
 

@@ -97,6 +97,7 @@ pub(super) fn compare(
             continue;
         }
         match former_key(key, peer) {
+            Some(_) if peer.is_unconfirmed => {}
             Some(former) => _ = replaced.insert(former, (*key, peer.clone())),
             None => _ = changed.insert(*key, peer.clone()),
         }

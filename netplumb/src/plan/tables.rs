@@ -138,6 +138,22 @@ mod tests {
     }
 
     #[test]
+    fn an_unconfirmed_peer_does_not_replace_the_present_key() {
+        block_on(async {
+            let kernel = fixtures::kernel();
+            let mut network = two_members();
+            converge(&kernel, &one_network(network.clone())).await;
+            let peer = network.peers.remove(&fixtures::key(0, 3, (1, 1, false)).public()).unwrap();
+
+            network.peers.insert(PublicKey([7; 32]), Peer { is_unconfirmed: true, ..peer.clone() });
+            assert_eq!(kinds(&kernel, network.clone(), Prune::LocalOnly).await, [""; 0]);
+
+            network.peers.insert(PublicKey([7; 32]), peer);
+            assert_eq!(kinds(&kernel, network, Prune::LocalOnly).await, ["replace-peers"]);
+        });
+    }
+
+    #[test]
     fn only_newer_rules_remove_a_filter() {
         block_on(async {
             let (kernel, mut network) = (fixtures::kernel(), two_members());

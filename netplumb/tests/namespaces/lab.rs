@@ -198,6 +198,7 @@ impl Identity {
             mac: self.mac(),
             allowed_ips: AllowedIps::from([IpAddr::V4(self.address), IpAddr::V6(self.address6())]),
             initiate_handshake: true,
+            is_unconfirmed: false,
         }
     }
 }

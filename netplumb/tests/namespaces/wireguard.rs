@@ -32,6 +32,7 @@ fn peer(number: u16) -> (PublicKey, Peer) {
         mac: Mac::of_member(&number.to_string()),
         allowed_ips: AllowedIps::from([address.into(), address6]),
         initiate_handshake: true,
+        is_unconfirmed: false,
     };
     (key, peer)
 }

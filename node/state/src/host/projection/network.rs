@@ -7,7 +7,7 @@ use gossip::View;
 use gossip::id::NetworkId;
 use gossip::record::{MemberRecord, MemberState};
 use gossip::stand_in::LinkId;
-use gossip::view::Host;
+use gossip::view::{Host, RecordSource};
 use ipnet::Ipv4Net;
 use netplumb::state::{AllowedIps, Fabric, GuardRules, Mac, Member, MemberRules, Network, Peer, PublicKey};
 
@@ -177,6 +177,8 @@ fn addressed_peer(
         mac: mac(&holder.host, &holder.member),
         allowed_ips: addresses(id, record),
         initiate_handshake: remote && record.state == MemberState::Ready && (inputs.young)(&key),
+        // A mere confirmation changes no member. This is renewed with the member's record, or once all hosts are confirmed.
+        is_unconfirmed: remote && host.source == RecordSource::Disk,
     };
     let carrier = inputs.here.links.carrier(inputs.here.vtep, &holder.host, host).filter(|_| remote);
     Some(AddressedPeer { key: public, peer, carrier })

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use tests::faults::victim::CalledApp;
-use tests::workloads::calls::{CALL_PORT, Call, Caller};
-use tests::{Host, Lab, eventually, patience, seconds, wait};
+use tests::workloads::calls::{CALL_PORT, Caller};
+use tests::{Host, Lab, eventually, patience, seconds, wait, want};
 
 use super::handover::{assert_none_failed, wait_for_address};
 
@@ -52,13 +52,17 @@ impl Region {
         wait::pause(patience(seconds(1)));
     }
 
-    /// Kills the remaining agents, and starts all but that of `far`. Returns the client's calls to `db` in that time.
-    fn crash_and_return_with(&self, old_view: &[u8]) -> Vec<Call> {
+    /// Kills the remaining agents while the client calls `db`.
+    fn crash(&self, old_view: &[u8]) -> Caller {
         let caller = Caller::start(self.client.container.netns(), vec!["db".to_owned()]);
         self.near.kill_agent();
         self.far.kill_agent();
         fs::write(self.view_file(), old_view).unwrap();
+        caller
+    }
 
+    /// Starts all agents but that of `far`, and leaves them time to find it dead.
+    fn return_with_witnesses(&self) {
         for witness in &self.witnesses {
             witness.start_agent();
         }
@@ -69,7 +73,6 @@ impl Region {
         self.near.wait_hosts(3);
 
         wait::pause(seconds(8));
-        caller.stop()
     }
 }
 
@@ -85,7 +88,9 @@ fn a_name_stays_although_the_disks_say_that_its_host_is_drained() {
     region.far.warren(&["drain", "--host", "--off"]).ok();
     region.wait_for_db(&db);
 
-    assert_none_failed(&region.crash_and_return_with(&old_view));
+    let caller = region.crash(&old_view);
+    region.return_with_witnesses();
+    assert_none_failed(&caller.stop());
 }
 
 /// A restarted container usually keeps its address, but it is a new member with a new key.
@@ -101,9 +106,36 @@ fn a_container_keeps_its_address_although_the_disks_give_it_to_the_former_holder
     let db = CalledApp::start(&region.far, "db", &["--address", &former.attached.address.to_string()]);
     region.wait_for_db(&db);
 
-    assert_none_failed(&region.crash_and_return_with(&old_view));
+    let caller = region.crash(&old_view);
+    region.return_with_witnesses();
+    assert_none_failed(&caller.stop());
 
     region.far.restart_agent();
     region.near.wait_hosts(4);
     region.wait_for_db(&db);
+}
+
+/// Only kernel WireGuard shows this at once: the engine accepts a former key for a while.
+#[test]
+fn a_container_stays_reachable_although_the_clients_disk_has_its_former_key() {
+    let lab = Lab::new("old-key");
+    let region = Region::start(&lab);
+    let db = CalledApp::start(&region.far, "db", &[]);
+    region.wait_for_db(&db);
+    let old_view = region.save_views();
+
+    eventually(seconds(60), "the new agent of near allows a rotation", || {
+        let rotation = region.far.warren(&["rotate-keys"]);
+        want(rotation.code == 0, rotation.stdout)
+    });
+    region.wait_for_db(&db);
+
+    let caller = region.crash(&old_view);
+    region.near.start_agent();
+    region.near.wait_serving();
+    wait::pause(seconds(8));
+
+    region.far.restart_agent();
+    region.near.wait_hosts(2);
+    assert_none_failed(&caller.stop());
 }
