@@ -171,11 +171,13 @@ fn a_revocation_is_saved_once_the_disk_is_writable_again() {
     a.make_issuer();
     tests::lab::start(&hosts);
     let state = b.dir().join("state");
-    // If this write fails, the finding is `journal-unsaved` instead.
-    let contact = state.join("issuer-contact.json");
-    eventually(seconds(20), "b has saved its first contact with the issuer", || {
-        want(contact.exists(), &contact)
-    });
+    // If one of these writes fails, the finding is `journal-unsaved` instead.
+    for name in ["issuer-contact.json", "invitations.json"] {
+        let file = state.join(name);
+        eventually(seconds(20), "b has saved its first contact with the issuer", || {
+            want(file.exists(), &file)
+        });
+    }
     mount_on_itself(&state);
     let saved = || fs::read_to_string(state.join("statements.json")).unwrap_or_default();
     let before = saved();
