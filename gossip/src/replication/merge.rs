@@ -326,6 +326,16 @@ impl ViewBuilder {
         }
     }
 
+    /// Lets the inherited members overrule a snapshot. `gossiping` has the node ids of the hosts whose records its sender
+    /// has received by gossip.
+    ///
+    /// For any other host, the sender may have nothing but its own disk. Trusting those records would cut off the
+    /// host's newest containers.
+    pub(crate) fn doubt_outdated_hosts(&mut self, gossiping: &BTreeSet<String>) {
+        let doubted = self.inherited_members.doubt_outdated_hosts(&mut self.hosts, gossiping);
+        self.changed.extend(doubted);
+    }
+
     /// Records the generation that this agent now publishes under, and restarts failure detection.
     pub(crate) fn begin_generation(&mut self, generation: u64, address: SocketAddr, now: Instant) {
         self.published = Some((generation, address));

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
-use super::ViewBuilder;
+use super::TrackedHost;
 use crate::config::InheritedMember;
 use crate::id::{MemberId, NetworkId};
 use crate::records::owner::shared_node_id;
@@ -54,19 +55,18 @@ impl InheritedMembers {
         }
         former_holders
     }
-}
 
-impl ViewBuilder {
-    /// Takes back a snapshot's confirmation of each host whose records would take the name from an inherited member.
-    /// `gossiping` has the node ids of the hosts whose records the snapshot's sender has received by gossip.
-    ///
-    /// For any other host, the sender may have nothing but its own disk. Trusting those records would cut off the
-    /// host's newest containers.
-    pub(crate) fn doubt_outdated_hosts(&mut self, gossiping: &BTreeSet<String>) {
-        for member in self.inherited_members.iter() {
+    /// Takes back a snapshot's confirmation of each host whose records would take the name from an inherited member,
+    /// except the `gossiping` ones. Returns the node ids of those hosts.
+    pub(super) fn doubt_outdated_hosts(
+        &self,
+        hosts: &mut BTreeMap<Arc<str>, TrackedHost>,
+        gossiping: &BTreeSet<String>,
+    ) -> Vec<Arc<str>> {
+        let mut doubted = Vec::new();
+        for member in self.iter() {
             let node_id = member.host.node_id();
-            let Some(accepted) = self.hosts.get_mut(&*node_id).and_then(|track| track.accepted.as_mut())
-            else {
+            let Some(accepted) = hosts.get_mut(&*node_id).and_then(|track| track.accepted.as_mut()) else {
                 continue;
             };
             if accepted.source != RecordSource::Snapshot || gossiping.contains(&node_id) {
@@ -76,9 +76,10 @@ impl ViewBuilder {
             if !gives_name(&accepted.records, member) {
                 tracing::debug!(?member, "the snapshot does not confirm an inherited member");
                 accepted.source = RecordSource::Disk;
-                self.changed.insert(shared_node_id(&node_id));
+                doubted.push(shared_node_id(&node_id));
             }
         }
+        doubted
     }
 }
 
