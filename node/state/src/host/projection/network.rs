@@ -177,7 +177,7 @@ fn addressed_peer(
         mac: mac(&holder.host, &holder.member),
         allowed_ips: addresses(id, record),
         initiate_handshake: remote && record.state == MemberState::Ready && (inputs.young)(&key),
-        // A mere confirmation changes no member. This is renewed with the member's record, or once all hosts are confirmed.
+        // Confirming one host projects nothing again. The flag stays until the member changes or all hosts are confirmed.
         is_unconfirmed: remote && host.source == RecordSource::Disk,
     };
     let carrier = inputs.here.links.carrier(inputs.here.vtep, &holder.host, host).filter(|_| remote);
