@@ -17,6 +17,12 @@ function speech() {
   return [...log.matchAll(/SPEECH OUTPUT: '(.*?)' ?(voice=\w+)? ?(\{|None|$)/gms)].map(([, text]) => text).join('\n');
 }
 
+// Orca first echoes a key. If the next key comes before the announcement, Orca leaves that out.
+function hasAnnounced(before, key) {
+  const said = speech().slice(before.length).trim();
+  return said !== '' && said !== key.toLowerCase();
+}
+
 // Waits until Orca says `text`. Presses `key` again after each announcement that does not contain it.
 async function expectSpeech(text, key, presses = 1) {
   const start = key ? speech().length : 0;
@@ -24,7 +30,7 @@ async function expectSpeech(text, key, presses = 1) {
   for (let press = 1; press <= presses && !isSaid(); press++) {
     const before = speech();
     if (key) execFileSync('xdotool', ['key', key]);
-    const isDone = press < presses ? () => speech() !== before : isSaid;
+    const isDone = press < presses ? () => hasAnnounced(before, key) : isSaid;
     for (let i = 0; i < 300 && !isDone(); i++) await sleep(100);
     await sleep(500);
   }
