@@ -258,3 +258,30 @@ impl ConnectionIdGenerator for RandomIds {
         None
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConnection, NamedGroup, ServerConnection};
+
+    use super::*;
+    use crate::fixtures::identity;
+    use crate::trust::certificate::SERVER_NAME;
+
+    /// Another group would make every connection dearer, and a restarted agent connects to every host.
+    #[test]
+    fn a_host_chooses_x25519_for_the_key_exchange() {
+        let client_config = stream_client(Trusted::Region(identity("a").trust.clone())).unwrap();
+        let server_config = stream_server(&identity("b")).unwrap();
+        let mut client =
+            ClientConnection::new(Arc::new(client_config), SERVER_NAME.try_into().unwrap()).unwrap();
+        let mut server = ServerConnection::new(Arc::new(server_config)).unwrap();
+
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).unwrap();
+        server.read_tls(&mut hello.as_slice()).unwrap();
+        server.process_new_packets().unwrap();
+
+        let group = server.negotiated_key_exchange_group().map(|group| group.name());
+        assert_eq!(group, Some(NamedGroup::X25519));
+    }
+}

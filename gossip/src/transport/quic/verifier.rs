@@ -25,7 +25,9 @@ pub(super) const JOIN_ALPN: &[u8] = b"warren-join/1";
 /// The cryptography provider. The process-wide default is not used, as another crate may have set it.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but neither has WireGuard")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    // If P-384 is listed at all, a server of rustls chooses it, and it is far slower in ring. Every release has X25519.
+    let kx_groups = vec![rustls::crypto::ring::kx_group::X25519];
+    Arc::new(CryptoProvider { kx_groups, ..rustls::crypto::ring::default_provider() })
 }
 
 /// The hosts that this host trusts.
