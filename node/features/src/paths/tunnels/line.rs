@@ -63,6 +63,8 @@ pub(super) struct Line {
     outages: VecDeque<Instant>,
     /// When the outage was noticed that has not ended.
     out_since: Option<Instant>,
+    /// Whether gossip has listed the host as dead since the last answered probe.
+    pub(super) was_dead: bool,
     watched_until: Option<Instant>,
     rests_until: Option<Instant>,
     /// When a burst last found the line full.
@@ -156,12 +158,20 @@ impl Line {
         if loss.lost_attempts >= OUTAGE_ATTEMPTS && !was_full && !is_delayed(answer.round_trip, shortest) {
             self.begin_outage(now);
         }
-        self.end_outage(now);
+
+        // When a partition heals, all its lines end their first outage. They need no bursts: gossip would notice the next.
+        let ends_partition = self.was_dead && self.out_since.is_some() && self.outages.len() == 1;
+        self.was_dead = false;
+        if ends_partition {
+            self.out_since = None;
+        } else {
+            self.end_outage(now);
+        }
 
         // A datagram that is never answered is no chance loss.
         let lacks_udp_again = self.pings_only > 0 && !answer.has_udp && answer.lost_attempts == 0;
         let is_resting = self.rests_until.is_some_and(|until| now < until);
-        let has_loss = loss.is_suspicious && !lacks_udp_again && !is_resting;
+        let has_loss = loss.is_suspicious && !ends_partition && !lacks_udp_again && !is_resting;
         if has_loss || self.spell.is_some() {
             self.measure(1);
         }
@@ -362,7 +372,9 @@ impl Line {
 
     /// Whether other lines have to be measured too, to tell whose fault this one's is.
     pub(super) fn needs_witnesses(&self, now: Instant) -> bool {
-        !self.is_avoided() && (self.bursts.back().is_some_and(BurstResult::is_lossy) || self.is_watched(now))
+        // A comparison covers the last two outages, so the first needs no witnesses.
+        let may_flap = self.is_watched(now) && self.outages.len() > 1;
+        !self.is_avoided() && (self.bursts.back().is_some_and(BurstResult::is_lossy) || may_flap)
     }
 
     /// Whether the line looks bad, and the next bursts will tell.

@@ -47,6 +47,7 @@ impl Lines {
             host.generation = target.generation;
             host.is_remote = target.is_remote;
             host.turns.follow(target);
+            host.line.was_dead |= !target.liveness.is_up();
         }
     }
 

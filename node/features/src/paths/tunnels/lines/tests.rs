@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
-use gossip::Timings;
 use gossip::view::TunnelState;
+use gossip::{Liveness, Timings};
 use netplumb::kernel::TunnelAnswer;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -56,7 +56,7 @@ struct UnderWay {
     result: Measurement,
 }
 
-/// The probes and bursts of host `a`, in steps of virtual time. All agents stay alive, so nothing else hurries a probe.
+/// The probes and bursts of host `a`, in steps of virtual time. Agents stay alive, except in a partition.
 struct MeasuredRegion {
     lines: Lines,
     schedule: ProbeSchedule,
@@ -102,6 +102,30 @@ impl MeasuredRegion {
 
     fn set(&mut self, hosts: &[&str], condition: LineCondition) {
         self.conditions.extend(hosts.iter().map(|name| (id(name), condition)));
+    }
+
+    fn set_liveness(&mut self, hosts: &[&str], liveness: Liveness) {
+        for name in hosts {
+            self.targets.get_mut(&id(name)).unwrap().liveness = liveness;
+        }
+        self.schedule.follow(&self.targets);
+        self.lines.follow(&self.targets);
+    }
+
+    /// Cuts these hosts off until gossip has declared them dead, and a little longer.
+    fn partition(&mut self, hosts: &[&str]) {
+        self.set(hosts, DOWN);
+        self.run(2);
+        self.set_liveness(hosts, Liveness::Suspect);
+        self.run(3);
+        self.set_liveness(hosts, Liveness::Dead);
+        for _ in 0..self.rng.random_range(10..100) {
+            self.step();
+        }
+
+        self.set(hosts, GOOD);
+        self.run(1);
+        self.set_liveness(hosts, Liveness::Alive);
     }
 
     fn now(&self) -> Instant {
@@ -396,6 +420,41 @@ fn one_or_two_outages_of_any_length_are_no_bad_line() {
         region.run(30);
         assert_eq!(region.ever_bad, [].into(), "seed {seed}");
     }
+}
+
+#[test]
+fn a_partition_that_heals_starts_no_burst() {
+    for seed in 0..SEEDS {
+        let mut region = MeasuredRegion::new(seed, &HOSTS);
+        region.partition(&["b", "c"]);
+        region.run(30);
+        assert_eq!(region.detail("b").outages, 1, "seed {seed}");
+        assert_eq!(region.bursts, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_host_that_is_cut_off_again_and_again_is_avoided() {
+    for seed in 0..SEEDS {
+        let mut region = MeasuredRegion::new(seed, &HOSTS);
+        for _ in 0..3 {
+            region.partition(&["c"]);
+            region.run(10);
+        }
+        assert_eq!(region.ever_avoided, [id("c")].into(), "seed {seed}");
+    }
+}
+
+#[test]
+fn one_short_outage_starts_no_burst_on_other_lines() {
+    let mut region = MeasuredRegion::new(1, &HOSTS);
+    region.set(&["c"], DOWN);
+    region.run(6);
+    region.set(&["c"], GOOD);
+    region.run(30);
+
+    let measured = region.lines.hosts.iter().filter(|(_, host)| host.line.measured_at().is_some());
+    assert_eq!(Vec::from_iter(measured.map(|(name, _)| name)), [&id("c")]);
 }
 
 #[test]
