@@ -172,7 +172,7 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
             continue;
         }
 
-        if let Some(others) = companions(view, id, host) {
+        if let Some(others) = companions(view, id, host, now) {
             let what = format!("{what}. It fell silent together with {others}");
             findings.push(
                 Finding::problem("host-dead", Impact::Containers, id, what, TOGETHER_FIX)
@@ -205,15 +205,17 @@ fn dead_hosts(here: &LocalHost, view: &View, networks: &BTreeSet<NetworkId>, now
     findings
 }
 
-/// The names of the hosts that have died together with this one. None if there are none, or once it has expired.
-fn companions(view: &View, id: &HostId, host: &Host) -> Option<String> {
+/// The names of the hosts that fell silent together with this one. None if there are none, or once it has expired.
+fn companions(view: &View, id: &HostId, host: &Host, now: Instant) -> Option<String> {
     let since = host.down_since.filter(|_| host.liveness == Liveness::Dead)?;
 
     let mut names = Vec::new();
     for (other_id, other) in view.remaining_hosts() {
         let is_close = other.down_since.is_some_and(|at| at < since + TOGETHER && since < at + TOGETHER);
-        if other_id != id && is_close && !other.records.host.ephemeral && other.tunnel != TunnelState::Answers
-        {
+        let has_died = is_close && other.tunnel != TunnelState::Answers;
+        // Hosts that are cut off together are not declared dead at the same instant.
+        let may_die = other.liveness == Liveness::Suspect && now < since + TOGETHER;
+        if other_id != id && !other.records.host.ephemeral && (has_died || may_die) {
             names.push(other_id);
         }
     }
@@ -251,7 +253,7 @@ fn silent_hosts(state: &AgentState, now: Instant) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, time) in outages.into_iter().take(SILENT_NAMED_MAX) {
         let what = format!("host {id} has not responded for {time}");
-        if let Some(others) = view.hosts.get(id).and_then(|host| companions(view, id, host)) {
+        if let Some(others) = view.hosts.get(id).and_then(|host| companions(view, id, host, now)) {
             let what = format!("{what}. It fell silent together with {others}");
             findings.push(Finding::warning("host-silent", id, what, TOGETHER_FIX).only_as_fallback());
             continue;
@@ -322,5 +324,23 @@ mod tests {
         assert!(b.what.ends_with("together with c") && c.what.ends_with("together with b"), "{b:?} {c:?}");
         assert!(b.repair.is_none() && !b.message.contains("hosts rm"), "{b:?}");
         assert_eq!(d.repair.as_ref().unwrap().command, "warren hosts rm d");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_host_is_not_to_be_removed_while_another_is_about_to_die() {
+        let members = [1, 2, 3].map(|n| entry(n, MemberState::Ready));
+        let networks = BTreeSet::from([members[0].network]);
+        let hosts = view(&[
+            ("a", Liveness::Alive, &members[..1]),
+            ("b", Liveness::Dead, &members[1..2]),
+            ("c", Liveness::Suspect, &members[2..]),
+        ]);
+
+        let at_once = dead_hosts(&fixtures::here(), &hosts, &networks, Instant::now());
+        assert!(at_once[0].what.ends_with("together with c"), "{at_once:?}");
+        assert!(at_once[0].repair.is_none() && !at_once[0].message.contains("hosts rm"), "{at_once:?}");
+
+        let later = dead_hosts(&fixtures::here(), &hosts, &networks, Instant::now() + TOGETHER);
+        assert_eq!(later[0].repair.as_ref().unwrap().command, "warren hosts rm b");
     }
 }
