@@ -114,7 +114,9 @@ pub(super) async fn answer(
         let record = view.hosts.get(&from)?.records.members.get(&key)?;
         (record.counter >= asked.counter && record.key == asked.key).then_some(record.state)
     };
-    let is_known = |state: &AgentState| !is_concerned(state) || member_state(&state.gossiped).is_some();
+    let is_known = |state: &AgentState| {
+        !is_concerned(state) || (member_state(&state.gossiped).is_some() && has_peers_on(&state.view, &from))
+    };
     let state = wait_for_change(&handle, &from, deadline, is_known).await?;
     if is_concerned(&state) {
         let kernel = handle.wait_for_kernel(state.kernel_revision, deadline).await.ok()?;
@@ -134,6 +136,11 @@ pub(super) async fn answer(
         handle.change(move |local| local.remove_recent_member(&member)).await.ok()?;
     }
     Some(())
+}
+
+/// The records of an expired host that returns arrive before its members are peers again.
+fn has_peers_on(view: &View, host: &HostId) -> bool {
+    view.hosts.get(host).is_some_and(Host::has_datapath)
 }
 
 /// Whether the member itself starts the handshake with this host. It does if its host was still waiting for the
