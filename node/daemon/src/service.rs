@@ -145,6 +145,8 @@ pub fn exit_on_panic() {
             tracing::error!("restarting gossip: panic at {place}: {why}");
             return;
         }
+        // Other threads run until the exit, and must log nothing after the reason.
+        let _stderr = std::io::stderr().lock();
         tracing::error!("exiting: panic in thread {name} at {place}: {why}");
         std::process::exit(PANIC_EXIT_CODE);
     }));
