@@ -193,21 +193,29 @@ fn a_revocation_is_saved_once_the_disk_is_writable_again() {
     assert_ne!(saved(), before);
 }
 
+/// Opens 400 connections to the agent's API, and waits until the agent has accepted all of them.
+fn connect_idle_clients(host: &Host) -> Vec<UnixStream> {
+    let clients = Vec::from_iter((0..400).map(|_| UnixStream::connect(host.socket()).unwrap()));
+    // The agent accepts connections in order.
+    assert_eq!(host.api("GET", "/v1/status", "", b"").unwrap().status, 200);
+    clients
+}
+
+fn limit_open_files(host: &Host, count: u64) {
+    let limit = Rlimit { current: Some(count), maximum: Some(8 * count) };
+    prlimit(Pid::from_raw(host.agent_pid().cast_signed()), Resource::Nofile, limit).unwrap();
+}
+
 /// moby 35531, moby 12951, rancher 1219: "too many open files" on a busy host.
 #[test]
 fn an_agent_warns_before_it_runs_out_of_open_files() {
     let lab = Lab::new("files");
     let host = &lab.region(&["a"])[0];
-    let pid = host.agent_pid();
-    // The agent keeps room for the test's own requests.
-    let _clients = Vec::from_iter((0..400).map(|_| UnixStream::connect(host.socket()).unwrap()));
-    let count = eventually(seconds(5), "the agent has accepted the clients", || {
-        let count = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
-        want(count > 400, count).map(|()| count as u64)
-    });
+    let _clients = connect_idle_clients(host);
+    let count = fs::read_dir(format!("/proc/{}/fd", host.agent_pid())).unwrap().count() as u64;
 
-    let limit = Rlimit { current: Some(count + 30), maximum: Some(8 * count) };
-    prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, limit).unwrap();
+    // The agent keeps room for the test's own requests.
+    limit_open_files(host, count + 30);
     let finding = wait_for_finding(host, ("open-files-low", "LimitNOFILE"), seconds(5));
 
     run_repair(&finding, &[host]).ok();
