@@ -22,6 +22,13 @@ pub fn of_threads(error: io::Error) -> io::Error {
     naming("the agent's limit on tasks (TasksMax, or pids.max), or kernel.threads-max", libc::EAGAIN, error)
 }
 
+/// Whether an error that has become text was caused by a limit on open files.
+pub fn blames_files(message: &str) -> bool {
+    [libc::EMFILE, libc::ENFILE]
+        .into_iter()
+        .any(|errno| message.contains(&io::Error::from_raw_os_error(errno).to_string()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -37,7 +37,7 @@ pub(super) fn report(
             found.push(Finding::problem("engine-down", Impact::Host, &config.host, what, fix));
         }
         found.extend(conntrack::finding(&config, &state.journal));
-        found.extend(open_files::finding(config.host.as_str(), "agent", std::process::id()));
+        found.extend(open_files::of_agent(config.host.as_str()));
         if let Some((pid, _)) = engine.status().process {
             found.extend(open_files::finding(config.host.as_str(), "engine", pid));
         }

@@ -292,7 +292,14 @@ impl Certificates {
 
     /// Reads the files again, and switches to the new certificate if there is one. Returns what is wrong with them.
     pub fn check(&self) -> Option<Finding> {
-        let Error { message, hint, .. } = self.read_again().err()?;
+        let Error { message, mut hint, .. } = self.read_again().err()?;
+        // The files may be sound then, and the usual advice would be to replace or remove them.
+        if netplumb::limits::blames_files(&message) {
+            hint = Some(
+                "leave the file as it is, and raise the agent's limit on open files, or fs.file-max".into(),
+            );
+        }
+
         let fix = hint.as_deref().unwrap_or("make the file writable");
         let finding =
             Finding::problem("certificate-unusable", Impact::Host, &self.identity.host, message, fix);

@@ -1,8 +1,22 @@
-//! Reports a process that nears its limit on open files. At the limit, the agent could no longer answer `warren status`.
+//! Reports a process that nears its limit on open files. At the limit, the agent accepts no new `warren status`.
 
-use std::fs;
+use std::fs::{self, File};
 
 use node_state::finding::Finding;
+use rustix::process::{Resource, getrlimit};
+
+/// The finding for the agent's own process. Blocks.
+pub(super) fn of_agent(host: &str) -> Option<Finding> {
+    let pid = std::process::id();
+    // Counting the files needs a free descriptor too.
+    if File::open("/proc/self/limits").is_err_and(|error| error.raw_os_error() == Some(libc::EMFILE)) {
+        let limit = getrlimit(Resource::Nofile).current? as usize;
+        let what =
+            format!("the agent has reached its limit of {limit} open files, so attaches and lookups fail");
+        return Some(advise_higher_limit(host, "agent", pid, limit, what));
+    }
+    finding(host, "agent", pid)
+}
 
 /// The finding for the process `pid`, which users know as `name`. Blocks.
 pub(super) fn finding(host: &str, name: &str, pid: u32) -> Option<Finding> {
@@ -18,9 +32,13 @@ pub(super) fn finding(host: &str, name: &str, pid: u32) -> Option<Finding> {
     }
 
     let what = format!("the {name} has {count} open files, and attaches and lookups fail at {limit}");
+    Some(advise_higher_limit(host, name, pid, limit, what))
+}
+
+fn advise_higher_limit(host: &str, name: &str, pid: u32, limit: usize, what: String) -> Finding {
     let command = format!("prlimit --pid {pid} --nofile={}", 4 * limit);
     let fix = format!("run `{command}`, and raise LimitNOFILE or `ulimit -Hn` for its next start");
-    Some(Finding::warning("open-files-low", name, what, fix).repaired_by(host, command))
+    Finding::warning("open-files-low", name, what, fix).repaired_by(host, command)
 }
 
 /// The number that follows `label` in a file of the process.

@@ -9,7 +9,10 @@ use node::config::Dns;
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
-use tests::checks::findings::{break_and_undo, run_repair, wait_for_finding, wait_for_no_finding};
+use tests::checks::findings::{
+    break_and_undo, finding_in, run_repair, wait_for_finding, wait_for_no_finding,
+};
+use tests::clients::http;
 use tests::ids::{AP, PN, name};
 use tests::programs::docker::{Docker, IMAGE};
 use tests::{Container, Host, Lab, eventually, seconds, want};
@@ -220,6 +223,32 @@ fn an_agent_warns_before_it_runs_out_of_open_files() {
 
     run_repair(&finding, &[host]).ok();
     wait_for_no_finding(host, "open-files-low", seconds(5));
+}
+
+#[test]
+fn an_agent_without_a_free_descriptor_blames_the_limit_and_not_its_certificate() {
+    let lab = Lab::new("no-files");
+    let host = &lab.region(&["a"])[0];
+    let mut clients = connect_idle_clients(host);
+
+    limit_open_files(host, 200);
+    // These take the descriptors below the limit that the agent has closed meanwhile.
+    let _waiting = Vec::from_iter((0..20).map(|_| UnixStream::connect(host.socket()).unwrap()));
+    let status = eventually(seconds(5), "the agent fails to read its certificate", || {
+        // A change of routes makes the agent read its certificate.
+        host.netns().run("ip route add 198.51.100.0/24 dev eth0");
+        host.netns().run("ip route del 198.51.100.0/24 dev eth0");
+        // The agent accepts no new connection now.
+        let status = http::ask(clients.pop().unwrap(), "GET", "/v1/status", "", b"").unwrap().json();
+        want(finding_in(&status, "certificate-unusable").is_some(), &status).map(|()| status)
+    });
+    let certificate = finding_in(&status, "certificate-unusable").unwrap();
+    assert!(certificate.fix.contains("limit on open files"), "{certificate:?}");
+    let finding = finding_in(&status, "open-files-low").expect("the agent reports the limit");
+
+    run_repair(&finding, &[host]).ok();
+    wait_for_no_finding(host, "open-files-low", seconds(5));
+    wait_for_no_finding(host, "certificate-unusable", seconds(20));
 }
 
 #[test]
