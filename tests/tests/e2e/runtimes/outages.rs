@@ -98,11 +98,19 @@ impl Server {
 
     /// Call this when the agent has just returned. Docker holds back the state of a container that starts, so this bounds
     /// when the starts begin, not how long Docker takes for them.
-    #[track_caller]
     fn assert_run_in_time(&self, names: &[&str]) {
-        eventually(seconds(10), &format!("{names:?} run"), || {
-            let states = Vec::from_iter(names.iter().map(|name| self.state(name)));
-            want(states.iter().all(|state| state["Status"] == "running"), states)
+        // One thread each, because the wait for one container's state would outdate those that were read before.
+        std::thread::scope(|scope| {
+            for name in names {
+                scope.spawn(move || self.assert_runs_in_time(name));
+            }
+        });
+    }
+
+    fn assert_runs_in_time(&self, name: &str) {
+        eventually(seconds(10), &format!("{name} runs"), || {
+            let state = self.state(name);
+            want(state["Status"] == "running", state)
         });
     }
 }
