@@ -47,7 +47,9 @@ fn assert_removed(hosts: &[Host], gone: &Attached, witness: &Container) {
             {
                 let binding = host.inner(&format!("bind-{}", row["member"].as_str().unwrap_or_default()));
                 let neighbours = binding.run("ip neighbour show");
-                want(!neighbours.lines().any(|l| l.starts_with(&format!("{address} "))), neighbours)?;
+                // If a tunnel probe was still under way, the kernel has asked for the address and noted its failure.
+                let mut usable = neighbours.lines().filter(|line| !line.contains("FAILED"));
+                want(!usable.any(|line| line.starts_with(&format!("{address} "))), &neighbours)?;
             }
         }
         let names: Vec<_> = gone.names.iter().flat_map(|name| witness.addresses(name)).collect();
